@@ -39,7 +39,7 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
-.PHONY: explore soak e2e-follow-load e2e-gray e2e-upgrade
+.PHONY: explore soak e2e-follow-load e2e-gray e2e-incidents e2e-upgrade
 .PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
 
 define HELP
@@ -95,6 +95,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      well-behaved client that must see no error.  ARGS="--help"
   e2e-console        Test every page of the web console in headless Chromium, also on a phone's screen, by keyboard
                      and without a quorum.  ARGS="--screenshots DIR"
+  e2e-incidents      Stage the six incidents of the runbook on three TLS nodes, and find each cause with its commands.
   soak               Run all features together on three TLS nodes, with a fault every minute. Check invariants, growth
                      and slow-downs, and write charts into soak-results/.  MINUTES=120  ARGS="--help"
   e2e-upgrade        Upgrade three nodes from an older build, roll back and upgrade again, under the load of soak.
@@ -315,6 +316,9 @@ e2e-abuse: build
 
 e2e-console: build
 	@testing/e2e/run console/pages $(ARGS)
+
+e2e-incidents: build
+	@testing/e2e/run incidents $(ARGS)
 
 e2e-backup: build
 	@testing/e2e/run backup $(ARGS)

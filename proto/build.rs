@@ -41,6 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .compile_protos(
             &[
                 "proto/flotilla/internal/v1/peer.proto",
+                "proto/flotilla/internal/v1/activity.proto",
                 "proto/flotilla/internal/v1/recovery.proto",
                 "proto/flotilla/internal/v1/console.proto",
                 "proto/flotilla/internal/v1/backup.proto",

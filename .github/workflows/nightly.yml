@@ -34,6 +34,7 @@ jobs:
           - e2e-coordination
           - e2e-differential
           - e2e-etcd
+          - e2e-incidents
           - e2e-isolation
           - e2e-large
           # The default size needs more disk space than a hosted runner has.

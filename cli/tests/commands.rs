@@ -112,24 +112,24 @@ async fn cluster_and_range_commands_work() {
 }
 
 #[tokio::test]
-async fn txn_ls_joins_all_nodes_oldest_first() {
-    let mut cluster = Cluster::start(2).await;
+async fn txn_ls_shows_sessions_and_the_names_of_keys() {
+    let cluster = Cluster::start(2).await;
     let listed = flotilla(&cluster, &["txn", "ls"]).await;
-    let lines: Vec<Vec<&str>> = done(&listed).lines().map(|line| line.split_whitespace().collect()).collect();
+    let lines: Vec<String> = done(&listed).lines().map(|it| Vec::from_iter(it.split_whitespace()).join(" ")).collect();
     let (older, younger) = ("00000000000000000000000000000000", "01010101010101010101010101010101");
-    let of = |txn, age, node| [txn, age, "snapshot", "high", node, "5", "/user/a,/user/b,…", "/user/a"];
-    assert_eq!(lines[1], [&of(older, "2.0s", "1")[..], &["-"]].concat());
-    assert_eq!(lines[2], [&of(younger, "1.0s", "2")[..], &["/user/b", "held", "by", older]].concat());
+    assert_eq!(lines[1], format!("{older} 2.0s 1 app web 7 active 5 /user/a,… - DELETE [2J"));
+    let wait = "/sql/shop.public.orders@pk/k held by pid 7";
+    assert_eq!(lines[2], format!("{younger} 1.0s 2 app web 8 active 5 /user/a,… {wait} DELETE [2J"));
     assert_eq!(lines.len(), 3);
     let one = flotilla(&cluster, &["txn", "ls", "--node", "2", "--json"]).await;
     let one: serde_json::Value = serde_json::from_str(done(&one)).unwrap();
     assert_eq!((&one["txn"], &one["waits_for"][0]["holder"]), (&younger.into(), &older.into()));
     assert_eq!(flotilla(&cluster, &["txn", "ls", "--node", "3"]).await.outcome.unwrap_err().status(), 2);
-    cluster.kill(1);
+    cluster.world().cut_off = vec![0];
     let part = flotilla(&cluster, &["txn", "ls"]).await;
     let failure = part.outcome.unwrap_err();
-    assert_eq!((failure.status(), failure.to_string().contains("node 2")), (1, true), "{failure}");
-    assert_eq!(part.text.lines().count(), 2, "the available rows are still printed");
+    assert_eq!((failure.status(), failure.to_string().contains("node 1")), (1, true), "{failure}");
+    assert_eq!(part.text.lines().count(), 3, "the available rows are still printed");
 }
 
 #[tokio::test]

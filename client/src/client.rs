@@ -179,14 +179,6 @@ impl Client {
         self.shared.pool.seeds()
     }
 
-    /// Returns whether [`Options::discovery`] lets this client connect to the addresses that the nodes advertise.
-    ///
-    /// # Errors
-    /// Fails if the list of nodes cannot be fetched.
-    pub async fn reaches_nodes_directly(&self) -> Result<bool, Error> {
-        discovery::refresh(&self.shared.pool, &self.shared.options, self.timeout).await
-    }
-
     /// Returns whether this clone came from [`Client::resuming`], so that its writes may already have been applied.
     pub(crate) const fn is_resuming(&self) -> bool {
         self.resumed.is_some()

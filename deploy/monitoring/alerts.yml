@@ -130,6 +130,26 @@ groups:
           summary: "A placement policy is violated or cannot be satisfied."
           runbook_url: docs/guides/runbook.md#flotillapolicyviolated
 
+      - alert: FlotillaLinkOverloaded
+        expr: max by (cluster, from, to) (flotilla_link_load_ratio{lost="none"}) > 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Replication from {{ $labels.from }} to {{ $labels.to }} exceeds the capacity of the link."
+          runbook_url: docs/guides/runbook.md#flotillalinkoverloaded
+
+      - alert: FlotillaLinkOverloadedAfterFailover
+        expr: |
+          max by (cluster, from, to, lost) (flotilla_link_load_ratio{lost!="none"}) > 1
+            unless on (cluster, from, to) flotilla_link_load_ratio{lost="none"} > 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Without {{ $labels.lost }}, replication would overload the link from {{ $labels.from }} to {{ $labels.to }}."
+          runbook_url: docs/guides/runbook.md#flotillalinkoverloadedafterfailover
+
       - alert: FlotillaReplicasBehind
         expr: sum by (cluster) (flotilla_replicas_behind) > 0
         for: 15m

@@ -202,6 +202,38 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaPolicyViolated"}', value: 1}
 
+  - name: FlotillaLinkOverloaded
+    interval: 1m
+    input_series:
+      - series: flotilla_link_load_ratio{job="flotilla", instance="a", from="dc=a", to="dc=b", lost="none"}
+        values: 0.5x60 1.2x30
+      - series: flotilla_link_load_ratio{job="flotilla", instance="a", from="dc=a", to="dc=b", lost="dc=c"}
+        values: 0.9x60 2x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaLinkOverloaded"}', value: 1}
+
+  - name: FlotillaLinkOverloadedAfterFailover
+    interval: 1m
+    input_series:
+      - series: flotilla_link_load_ratio{job="flotilla", instance="a", from="dc=a", to="dc=b", lost="none"}
+        values: 0.5x60 0.7x30
+      - series: flotilla_link_load_ratio{job="flotilla", instance="a", from="dc=a", to="dc=b", lost="dc=c"}
+        values: 0.9x60 1.3x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaLinkOverloadedAfterFailover"}', value: 1}
+
   - name: FlotillaReplicasBehind
     interval: 1m
     input_series:

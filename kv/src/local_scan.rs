@@ -153,7 +153,7 @@ impl LocalScan {
     /// Returns the range's error for the first chunk, which must be passed on to the gateway.
     pub async fn next(&mut self, chunk_bytes: u64) -> Result<Option<PackedRows>, RangeError> {
         let Some(sending) = self.ahead.take().or_else(|| self.send(chunk_bytes)) else { return Ok(None) };
-        let RangeReply { timestamp, reply } = match sending.await {
+        let RangeReply { timestamp, reply, .. } = match sending.await {
             Ok(response) => response,
             Err(_) if self.position.is_some() => return Ok(None),
             Err(error) => return Err(error),
@@ -192,5 +192,5 @@ impl LocalScan {
 }
 
 fn reply(timestamp: Timestamp, scanned: Scanned) -> RangeReply {
-    RangeReply { timestamp, reply: Reply::Txn { result: TxnOpResult::Scanned(Box::new(scanned)), locked: None } }
+    RangeReply::new(timestamp, Reply::Txn { result: TxnOpResult::Scanned(Box::new(scanned)), locked: None })
 }

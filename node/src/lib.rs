@@ -49,7 +49,6 @@ pub mod observability;
 pub mod peer;
 mod pg;
 pub mod ports;
-mod rate_limit;
 mod responses;
 pub mod rpc;
 pub mod run;

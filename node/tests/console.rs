@@ -125,6 +125,7 @@ async fn node_without_quorum_serves_what_it_knows() {
     get_when(address, "transactions", |list| list["missing"][0].is_null()).await;
     let ranges = get_when(address, "ranges", |page| page["error"].is_null()).await;
     let settings = get_when(address, "settings", |settings| settings["error"].is_null()).await;
+    get_when(address, "backups", |page| page["schedules"]["data"].is_array()).await;
 
     cluster.stop(1).await;
     cluster.stop(2).await;
@@ -135,6 +136,8 @@ async fn node_without_quorum_serves_what_it_knows() {
     assert_eq!(stale["data"], settings["data"]);
     let local = get_when(address, "ranges", |page| page["data"]["ranges"][0]["problems"][0] == "unavailable").await;
     assert_eq!(local["data"]["matching"], ranges["data"]["matching"]);
+    let tables = get(address, "tables?name=catalog").await;
+    assert_eq!(tables["data"]["keyspaces"][0]["ranges_with_problems"], 1, "{tables}");
     assert_eq!(get(address, "transactions").await["missing"].as_array().unwrap().len(), 2);
     cluster.shut_down().await;
 }

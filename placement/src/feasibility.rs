@@ -1,12 +1,15 @@
 //! Decides whether a cluster can satisfy a policy, now or after some of its nodes have left.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use flotilla_types::{Locality, RangeDescriptor, StoreId};
 
 use crate::layout::{Rules, count_in};
 use crate::topology::{Domains, Location, count_domains, largest_survivable};
-use crate::{Config, FailureDomain, Home, LeaderPolicy, Member, Membership, Minimum, Policy, PolicyError};
+use crate::{
+    Config, DerivedPolicies, FailureDomain, Home, LeaderPolicy, Member, Membership, Minimum, Policy, PolicyError,
+};
 
 /// The maximum number of voters of a range, and also of non-voters. More voters only slow down commits.
 const REPLICAS_MAX: u8 = 9;
@@ -20,7 +23,7 @@ impl Home {
     /// Returns the reason why it cannot, in terms of regions.
     pub fn check(&self, members: &[Member]) -> Result<Policy, PolicyError> {
         self.check_regions(members).map_err(PolicyError)?;
-        let policy = self.policy();
+        let policy = self.policy().sized_for(members);
         policy.check(members)?;
         Ok(policy)
     }
@@ -44,7 +47,7 @@ impl Home {
         }
         let (locations, selector) = (locate_staying(members, &[]), Locality::of_region(home));
         let at_home: Vec<_> = locations.iter().filter(|store| store.locality.matches(&selector)).collect();
-        let (nodes, needed) = (at_home.len(), if survives_region { 2 } else { 3 });
+        let (nodes, needed) = (at_home.len(), if survives_region { 1 } else { 3 });
         if nodes < needed {
             return Err(format!("a home region needs {needed} nodes for its voters, but \"{home}\" has {nodes}"));
         }
@@ -57,7 +60,35 @@ impl Home {
     }
 }
 
+impl DerivedPolicies {
+    /// Applies [`Policy::sized_for`] to the policies. Returns the same `Arc` if that changes none.
+    #[must_use]
+    pub fn sized_for(self: &Arc<Self>, members: &[Member]) -> Arc<Self> {
+        let policies: Vec<_> = self.policies().iter().map(|policy| policy.sized_for(members)).collect();
+        if policies == self.policies() { Arc::clone(self) } else { Arc::new(self.with_policies(policies)) }
+    }
+}
+
 impl Policy {
+    /// Returns this policy of a [`Home`] with the number of voters that suits `members`. One that survives a region has
+    /// five if the home can have two and no region needs three, and otherwise three.
+    ///
+    /// Members that are down count, so that a failure never reduces the number.
+    #[must_use]
+    pub fn sized_for(&self, members: &[Member]) -> Self {
+        self.sized_on(&Vec::from_iter(&locate_staying(members, &[])))
+    }
+
+    fn sized_on(&self, stores: &[&Location]) -> Self {
+        let (Some(FailureDomain::Region), [Minimum { locality: home, .. }]) = (self.survive, &self.voters_in[..])
+        else {
+            return self.clone();
+        };
+        let usable: usize = self.allow.iter().map(|region| count_in(stores, region).min(2)).sum();
+        let (replicas, count) = if usable >= 5 && count_in(stores, home) >= 2 { (5, 2) } else { (3, 1) };
+        Self { replicas, voters_in: vec![Minimum { locality: home.clone(), count }], ..self.clone() }
+    }
+
     /// Checks that the policy is well-formed and that the cluster can satisfy it. Members that are being
     /// decommissioned or have been removed do not count. Returns warnings about a policy that is possible but unwise.
     ///
@@ -236,7 +267,7 @@ pub fn check_decommission(config: &Config, leaving: &[StoreId]) -> Result<(), St
         policies.push((format!("the policy of {}", entry.span), entry.policy.clone(), entry.policy.clone()));
     }
     for (policy, first, _) in config.derived.summary() {
-        policies.push((format!("the SQL locality of {first}"), policy.clone(), policy.clone()));
+        policies.push((format!("the SQL locality of {first}"), policy.sized_on(&before), policy.sized_on(&after)));
     }
     policies.push(("the system ranges".to_owned(), system_policy(default, &before), system_policy(default, &after)));
     for (name, policy_before, policy_after) in policies {
@@ -334,11 +365,12 @@ mod tests {
         for possible in [home("a", "abc", datacenter), home("b", "ac", region), home("b", "", FailureDomain::Node)] {
             assert_eq!(possible.check(&members), Ok(possible.policy()));
         }
+        assert_eq!(home("c", "abc", region).check(&members).map(|policy| policy.replicas), Ok(3));
         let cases = [
             (home("a", "ad", datacenter), "no node is in region \"d\": the regions are a, b, c"),
             (home("b", "ab", datacenter), "3 datacenters in the home region, but \"b\" has 2"),
             (home("a", "ab", region), "at least 3 regions, not 2"),
-            (home("c", "abc", region), "needs 2 nodes"),
+            (home("c", "abc", FailureDomain::Node), "needs 3 nodes"),
             (Home { is_confined: true, ..home("a", "abc", region) }, "cannot survive its loss"),
             (Home { is_confined: true, is_global: true, ..home("a", "abc", datacenter) }, "cannot be read locally"),
         ];

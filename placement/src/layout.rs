@@ -15,6 +15,9 @@ use crate::{FailureDomain, LeaderPolicy, Minimum, Policy};
 pub(crate) struct Fit {
     /// Voters in localities that the policy does not admit.
     disallowed: usize,
+    /// For three voters where the policy wants more: whether a domain that it must survive has two of them. Such a range
+    /// may have to wait for stores, and must not give up its goal to get closer to the minimums.
+    misses_goal_until_complete: bool,
     /// Voters missing from the policy's minimums, plus voters that occupy a store which a non-voter needs.
     missing: usize,
     /// Voters beyond a minority in a domain that the policy must survive.
@@ -151,6 +154,9 @@ impl Rules {
         let mut lacks_pin = self.pins().iter().map(|pin| count_in(voters, pin) == 0);
         let mut fit = Fit {
             disallowed: self.count_disallowed(voters),
+            misses_goal_until_complete: voters.len() == 3
+                && self.voters() > 3
+                && self.policy.survive.is_some_and(|goal| excess(voters, goal, 1) > 0),
             missing: count_missing(voters, &self.policy.voters_in) + crowded.sum::<usize>(),
             beyond_goal: self.policy.survive.map_or(0, |goal| excess(voters, goal, minority)),
             lacks_first_pin: lacks_pin.next().unwrap_or(false),

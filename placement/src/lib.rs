@@ -51,7 +51,7 @@ pub use can_stop::{MissingVoter, RangeAtRisk, can_stop, ranges_without_other_lea
 pub use config::{Config, Member, Membership, Settings, StoreState, regions};
 pub use driver::Driver;
 pub use feasibility::check_decommission;
-pub use listing::{ListedRange, RangePage, RangeQuery};
+pub use listing::{ListedRange, RangePage, RangeQuery, SpanSummary};
 pub use plan::Problems;
 pub use policy::{
     DerivedPolicies, FailureDomain, Home, LeaderPolicy, Minimum, Policy, PolicyError, PolicySet, SpanPolicy,

@@ -95,6 +95,8 @@ pub struct Store {
     pub health: StoreHealth,
     /// Since when the store has been down, or `None` if it is up.
     pub down_since: Option<Duration>,
+    /// The reads per second that the store serves under read leases.
+    pub leased_reads: Vec<(RangeId, u32)>,
     /// The ranges that changed since the store's last report.
     changed: BTreeSet<RangeId>,
     /// Range reports that are being held back, each with the time at which it is released.
@@ -182,8 +184,16 @@ impl Cluster {
     /// Adds an empty store, and returns its id.
     pub fn add_store(&mut self, locality: Locality, health: StoreHealth) -> StoreId {
         let store = StoreId(self.stores.len() as u64 + 1);
-        self.stores
-            .insert(store, Store { health, down_since: None, changed: BTreeSet::new(), delayed: VecDeque::new() });
+        self.stores.insert(
+            store,
+            Store {
+                health,
+                down_since: None,
+                leased_reads: Vec::new(),
+                changed: BTreeSet::new(),
+                delayed: VecDeque::new(),
+            },
+        );
         self.configure(|config| config.members.push(Member { store, locality, membership: Membership::Active }));
         store
     }
@@ -356,7 +366,13 @@ impl Cluster {
         let due = store.delayed.partition_point(|(release_at, _)| *release_at <= self.now);
         let ranges = store.delayed.drain(..due).map(|(_, report)| report).collect();
         let cursor = ReportCursor { run: 1, sequence: cursor.sequence + 1 };
-        let changes = RangeChanges { cursor, ranges, unhealthy, ..RangeChanges::default() };
+        let changes = RangeChanges {
+            cursor,
+            ranges,
+            unhealthy,
+            leased_reads: store.leased_reads.clone(),
+            ..RangeChanges::default()
+        };
         Event::Report(Box::new(StoreReport { store: id, health: store.health, peers, changes }))
     }
 

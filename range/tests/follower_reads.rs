@@ -36,7 +36,7 @@ fn value(row: &Option<Row>) -> Option<String> {
 /// Reads a key at one store. Returns `None` if the store redirects to the leaseholder.
 fn read(world: &mut World, store: StoreId, key: &str, at: Timestamp) -> Option<Option<String>> {
     match world.request(store, get(key, at)) {
-        Ok(RangeReply { timestamp, reply: Reply::Get(row) }) => {
+        Ok(RangeReply { timestamp, reply: Reply::Get(row), .. }) => {
             assert_eq!(timestamp, at);
             Some(value(&row))
         }

@@ -67,7 +67,7 @@ fn response(world: &mut World, caller: CallerId) -> Result<RangeReply, RangeErro
 
 /// Waits for a scan that returns all rows. Returns its timestamp, and the number of rows whose value is not `old`.
 fn scanned(world: &mut World, caller: CallerId) -> (Timestamp, usize) {
-    let RangeReply { timestamp, reply } = response(world, caller).unwrap();
+    let RangeReply { timestamp, reply, .. } = response(world, caller).unwrap();
     let (Reply::Scan(found) | Reply::Txn { result: TxnOpResult::Rows(found), .. }) = reply else { panic!("{reply:?}") };
     assert_eq!((found.rows.len(), found.resume), (ROWS, None));
     (timestamp, found.rows.iter().filter(|row| row.value != "old").count())

@@ -44,16 +44,17 @@ mod restore;
 mod session;
 mod watch;
 
-pub use flotilla_sql_exec::catalog::{CatalogTotals, role_dependents};
-pub use flotilla_sql_functions::context::{Login, ReleaseThread, SpillDisk};
+pub use flotilla_sql_exec::catalog::{CatalogTotals, KeyNames, role_dependents};
+pub use flotilla_sql_functions::context::{ActivityQuery, Login, ReleaseThread, SpillDisk};
 pub use flotilla_sql_functions::functions::{Signature, SignatureKind, clear_pattern_cache, signatures};
 pub use flotilla_sql_functions::parse::STACK_BYTES;
 pub use flotilla_sql_types::codec::data_span;
 pub use flotilla_sql_types::error::{ErrorFields, Notice, Severity, SqlError, SqlState};
 pub use notify::Notification;
 pub use session::{
-    BlockId, BusySession, CancelHandle, Client, Column, ConnectOptions, Departure, Description, Engine, EngineConfig,
-    EngineServices, Format, Output, PlanCacheTotals, RemoteSessions, Roles, ScanProcessor, Session, Signal,
-    SignalOutcome, SqlConsumer, StatementRef, StatementTotals, TransactionStatus,
+    BlockId, CancelHandle, Client, ClusterActivity, Collection, Column, ConnectOptions, Departure, Description, Engine,
+    EngineConfig, EngineServices, Format, ListedTransaction, Output, PlanCacheTotals, RemoteSessions, Roles,
+    ScanProcessor, Session, SessionStatus, Signal, SignalOutcome, SqlConsumer, StatementRef, StatementTotals,
+    TransactionStatus,
 };
 pub use watch::{TableBatch, TableWatch, TableWatchError, TableWatchRequest};

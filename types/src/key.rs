@@ -129,48 +129,90 @@ impl Key {
     }
 }
 
+/// In a SQL key, an id is a tag, followed by as many bytes as the tag is above this (sql-lite/types/src/codec/key.rs).
+const ID_ZERO: u8 = 0x28;
+
 /// Returns the position after the ids of the table and the index, if `key` is in a SQL table. It may be past the end.
 fn index_prefix_len(key: &[u8]) -> Option<usize> {
-    // An id is a tag, followed by as many bytes as the tag is above that of zero (sql-lite/types/src/codec/key.rs).
-    const ZERO: u8 = 0x28;
-    let after_id = |at: usize| at + 1 + usize::from(key.get(at).map_or(0, |tag| tag.saturating_sub(ZERO)));
+    let after_id = |at: usize| at + 1 + usize::from(key.get(at).map_or(0, |tag| tag.saturating_sub(ID_ZERO)));
     // Table 0 is the catalog.
-    matches!(key, [0x08, table, ..] if *table != ZERO).then(|| after_id(after_id(1)))
+    matches!(key, [0x08, table, ..] if *table != ID_ZERO).then(|| after_id(after_id(1)))
+}
+
+/// Splits an id off the key of a SQL table. A bound of a span may end within an id, and then stands for the next one.
+fn split_id(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (tag, rest) = bytes.split_first()?;
+    let length = usize::from(tag.checked_sub(ID_ZERO).filter(|length| *length <= 8)?);
+    let id = (0..length).fold(0, |id, at| id << 8 | u64::from(rest.get(at).copied().unwrap_or(0)));
+    let least = length.checked_sub(1).map_or(0, |bytes| 1 << (8 * bytes));
+    Some((id.max(least), rest.get(length..).unwrap_or_default()))
+}
+
+fn write_escaped(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
+    bytes.iter().try_for_each(|byte| match byte {
+        b'\\' => f.write_str("\\\\"),
+        0x20..=0x7e => write!(f, "{}", *byte as char),
+        _ => write!(f, "\\x{byte:02x}"),
+    })
+}
+
+/// Writes the `body` of a SQL key as `TABLE@INDEX/VALUES`, with the ids of the table and of the index's storage.
+fn write_sql(f: &mut fmt::Formatter<'_>, body: &[u8]) -> fmt::Result {
+    let Some((table, rest)) = split_id(body) else { return write_escaped(f, body) };
+    match split_id(rest) {
+        _ if table == 0 => f.write_str("catalog/").and_then(|()| write_escaped(f, rest)),
+        None if rest.is_empty() => write!(f, "{table}"),
+        Some((index, [])) => write!(f, "{table}@{index}"),
+        Some((index, _)) if !f.alternate() => write!(f, "{table}@{index}/<row>"),
+        Some((index, values)) => write!(f, "{table}@{index}/").and_then(|()| write_escaped(f, values)),
+        None if !f.alternate() => write!(f, "{table}/<row>"),
+        None => write!(f, "{table}/").and_then(|()| write_escaped(f, rest)),
+    }
+}
+
+/// Writes the `body` of a key that starts with the name of an etcd keyspace or a queue, which a zero byte ends.
+fn write_named(f: &mut fmt::Formatter<'_>, body: &[u8]) -> fmt::Result {
+    let (name, rest) = body.split_at(body.iter().position(|byte| *byte < 0x20).unwrap_or(body.len()));
+    match str::from_utf8(name).ok().filter(|name| !name.contains(|c: char| c.is_control() || c == '\\')) {
+        Some(name) => f.write_str(name)?,
+        None => write_escaped(f, name)?,
+    }
+    match rest {
+        [0, row @ ..] => f.write_str("/").and_then(|()| write_escaped(f, row)),
+        [1] => f.write_str("/Max"),
+        _ => write_escaped(f, rest),
+    }
 }
 
 impl fmt::Display for Key {
-    /// Prints the keyspace by name and escapes unprintable bytes as `\xNN`. The extreme keys print as `Min` and `Max`,
-    /// and the end of [`keys::user_span`] as `UserMax`.
+    /// Prints the key as a path that starts with its keyspace, such as `/user/a\x00`, `/etcd/NAME/ROW` or
+    /// `/sql/TABLE@INDEX/<row>`. The extreme keys print as `Min` and `Max`, and the end of [`keys::user_span`] as
+    /// `UserMax`. Tables and indexes appear by their ids, which the SQL layer can replace with names.
     ///
     /// Keys end up in errors, logs and events, so only `{:#}` and `{:?}` print the values of a SQL row.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let public = self.without_row_values();
-        if !f.alternate() && public != *self {
-            return write!(f, "{public:#}<row>");
+        type Write = fn(&mut fmt::Formatter<'_>, &[u8]) -> fmt::Result;
+        let mut bytes = &self.0[..];
+        // An addressing record has the end key of its range.
+        while let [level @ (0x01 | 0x02), end @ ..] = bytes {
+            write!(f, "/meta{level}")?;
+            if !matches!(end, [0x01..=0x03 | 0x08 | 0x0c | 0x0e, ..] | [0x10, 0, 0, 0, 0, ..]) {
+                f.write_str("/")?;
+            }
+            bytes = end;
         }
-        if *self == Self::MIN {
-            return f.write_str("Min");
-        }
-        if *self == Self::MAX {
-            return f.write_str("Max");
-        }
-        let (name, body) = match (self.keyspace(), &self.0[..]) {
-            (Keyspace::Meta1, [0x01, body @ ..]) => ("/meta1/", body),
-            (Keyspace::Meta2, [0x02, body @ ..]) => ("/meta2/", body),
-            (Keyspace::System, [0x03, body @ ..]) => ("/system/", body),
-            (Keyspace::Sql, [0x08, body @ ..]) => ("/sql/", body),
-            (Keyspace::Coordination, [0x0c, body @ ..]) => ("/coordination/", body),
-            (Keyspace::Etcd, [0x0e, body @ ..]) => ("/etcd/", body),
-            (Keyspace::User, [0x10, 0, 0, 0, 1]) => return f.write_str("UserMax"),
-            (Keyspace::User, [0x10, 0, 0, 0, 0, body @ ..]) => ("/user/", body),
-            (_, all) => ("", all),
+        let (name, body, write): (_, _, Write) = match bytes {
+            [] if self.0.is_empty() => return f.write_str("Min"),
+            [0xff] => return f.write_str("Max"),
+            [0x10, 0, 0, 0, 1] => return f.write_str("UserMax"),
+            [0x03, body @ ..] => ("/system/", body, write_escaped),
+            [0x08, body @ ..] => ("/sql/", body, write_sql),
+            [0x0c, body @ ..] => ("/coordination/", body, write_named),
+            [0x0e, body @ ..] => ("/etcd/", body, write_named),
+            [0x10, 0, 0, 0, 0, body @ ..] => ("/user/", body, write_escaped),
+            all => ("", all, write_escaped),
         };
-        f.write_str(name)?;
-        body.iter().try_for_each(|byte| match byte {
-            b'\\' => f.write_str("\\\\"),
-            0x20..=0x7e => write!(f, "{}", *byte as char),
-            _ => write!(f, "\\x{byte:02x}"),
-        })
+        f.write_str(name).and_then(|()| write(f, body))
     }
 }
 
@@ -517,13 +559,32 @@ mod tests {
     fn the_values_of_a_sql_row_are_printed_only_on_request() {
         let key = |bytes: &[u8]| Key::new(bytes.to_vec());
         let row = key(b"\x08*@A*@Bsecret");
-        assert_eq!(format!("{row} {row:#}"), "/sql/*@A*@B<row> /sql/*@A*@Bsecret");
+        assert_eq!(format!("{row} {row:#}"), "/sql/16449@16450/<row> /sql/16449@16450/secret");
         let record = keys::meta_record(&keys::SQL, &row).unwrap();
+        assert_eq!(record.to_string(), "/meta2/sql/16449@16450/<row>");
         assert_eq!(record.without_row_values(), key(b"\x02\x08*@A*@B"));
         let index = KeySpan::prefix(key(b"\x08*@A*@B"));
         assert_eq!([KeySpan::point(row).without_row_values(), index.without_row_values()], [index.clone(), index]);
         for other in [Key::MIN, keys::SQL, key(b"\x08*@"), key(b"\x08(descriptor"), keys::user(b"\x08*@A*@Bkey")] {
             assert_eq!(other.without_row_values(), other);
+        }
+    }
+
+    #[test]
+    fn keys_print_as_paths() {
+        let cases = [
+            (keys::SQL, "/sql/"),
+            (keys::SQL_CATALOG.next(), "/sql/catalog/\\x00"),
+            (keys::SQL_TABLES, "/sql/1"),
+            (Key::new(b"\x08*@\xff".to_vec()).prefix_end(), "/sql/16640"),
+            (keys::etcd("k8s", &[b"data/key//a\0"]), "/etcd/k8s/data/key//a\\x00"),
+            (keys::etcd_span("k8s").end, "/etcd/k8s/Max"),
+            (keys::coordination(&["queue/é\0t".as_bytes()]), "/coordination/queue/é/t"),
+            (keys::META2, "/meta2/"),
+            (keys::meta_record(&keys::USER, &Key::MAX).unwrap(), "/meta2/Max"),
+        ];
+        for (key, text) in cases {
+            assert_eq!(key.to_string(), text);
         }
     }
 

@@ -11,7 +11,7 @@
 //! - Loading and clearing the spans of SQL indexes: [`BulkOp`].
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The cluster settings that stores act on: [`RangeSettings`].
-//! - Limits on the resources that clients share: [`budget`]. Limits on rates: [`RateLimiter`].
+//! - Limits on the resources that clients share: [`budget`]. Limits on rates: [`RateLimiter`], [`RateLimit`].
 //! - The rules that the simulator can omit: [`SafetyRule`], [`SafetySwitches`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
 //!
@@ -82,7 +82,7 @@ pub use locality::{Locality, LocalityError, Tier};
 pub use member::{Contact, Member};
 pub use origin::{Account, Origin, Purpose, WorkClass};
 pub use protection::{Protection, Protections};
-pub use rate::RateLimiter;
+pub use rate::{RateLimit, RateLimiter};
 pub use record::{RecordError, RecordReader, RecordWriter};
 pub use report::{
     HealthProblem, PeerStatus, RangeChanges, RangeLoad, RangeReport, ReportCursor, SplitAdvice, Stall, StallCause,
@@ -90,7 +90,7 @@ pub use report::{
 };
 pub use request::{
     Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, RangeReply, RangeRequest, Read, ReadAt, ReplicaHash, Reply,
-    SequenceOp, TxnState, Write, WriteResult,
+    ReplyWaits, SequenceOp, TxnState, Write, WriteResult,
 };
 pub use restore::{RestoreOp, RestorePhase, RestoreState};
 pub use row::{Row, ScanResult};
@@ -99,10 +99,10 @@ pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 pub use trace::{TraceContext, TraceParent, TraceParentError};
 pub use txn::{
     AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, Grants, HISTORY_MAX, InFlightWrite,
-    Increment, Isolation, LockIf, LockOp, LockOptions, LockRecord, LockedBy, OnePhaseCommit, Outcome, OwnValue,
-    Priority, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, RefreshSpan, Resolve, ResolveTarget, Seq, SeqRange,
-    Staged, Staging, Strength, TxnDedupRecord, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRecord, TxnRejection,
-    TxnStatus, Wait, WaitsFor, is_ignored,
+    Increment, Isolation, LockIf, LockOp, LockOptions, LockRecord, LockWait, LockedBy, OnePhaseCommit, Outcome,
+    OwnValue, Priority, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, RefreshSpan, Resolve, ResolveTarget, Seq,
+    SeqRange, Staged, Staging, Strength, TxnDedupRecord, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRecord,
+    TxnRejection, TxnStatus, Wait, WaitsFor, is_ignored,
 };
 pub use txn::{GatewayId, PackedRows, Processing, RowPacker, ScanMany, ScanOutput, Scanned};
 pub use version::{ClusterVersion, VersionRange};

@@ -1,6 +1,8 @@
 //! For whom, why and how urgently a request is sent. A store whose disk is nearly full admits writes by the first two
 //! (docs/design/durability.md, "A full disk"), and the read pool schedules scans by the third (docs/design/reads.md).
 
+use serde::{Deserialize, Serialize};
+
 use crate::{TraceContext, stable_hash};
 
 /// What a write is for. Only the code of a node chooses this, never a client. The variants are ordered from the
@@ -17,7 +19,7 @@ pub enum Purpose {
 }
 
 /// Identifies the user against whose quota a write counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Account(pub u64);
 
 impl Account {

@@ -1,6 +1,7 @@
-//! A rate limit that computes delays, and leaves waiting or rejecting to its callers.
+//! Limits on rates. They leave waiting or rejecting to their callers.
 
-use std::time::Duration;
+use std::ops::Add;
+use std::time::{Duration, Instant};
 
 /// A token bucket that counts in time: work costs as long as it takes at the allowed rate. The rate may therefore
 /// change between calls. Every `mono` is a reading of the same monotonic clock.
@@ -43,6 +44,38 @@ impl RateLimiter {
     }
 }
 
+/// Counts events, such as log lines that clients can cause, in fixed windows of time. `T` is a reading of a monotonic
+/// clock.
+#[derive(Debug)]
+pub struct RateLimit<T = Instant> {
+    events_max: u32,
+    window: Duration,
+    window_start: Option<T>,
+    events: u32,
+    suppressed: u64,
+}
+
+impl<T: Copy + Ord + Add<Duration, Output = T>> RateLimit<T> {
+    /// Returns a limit of `events_max` events per `window`.
+    #[must_use]
+    pub const fn new(events_max: u32, window: Duration) -> Self {
+        Self { events_max, window, window_start: None, events: 0, suppressed: 0 }
+    }
+
+    /// Returns `None` if an event must be suppressed, and otherwise the number suppressed since the previous one.
+    pub fn admit(&mut self, now: T) -> Option<u64> {
+        if self.window_start.is_none_or(|start| now >= start + self.window) {
+            (self.window_start, self.events) = (Some(now), 0);
+        }
+        if self.events == self.events_max {
+            self.suppressed += 1;
+            return None;
+        }
+        self.events += 1;
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -59,6 +92,15 @@ mod tests {
         assert_eq!(wait.as_millis(), 1000);
         assert_eq!(charge(100, START).as_millis(), 2000, "a new rate applies to the next work");
         assert_eq!(charge(1000, START * 60), Duration::ZERO, "idle time refills the bucket");
+    }
+
+    #[test]
+    fn events_over_the_limit_are_counted_in_the_next_window() {
+        let window = Duration::from_secs(10);
+        let mut limit = RateLimit::new(3, window);
+        assert_eq!((0..10).filter_map(|_| limit.admit(START)).count(), 3);
+        assert_eq!(limit.admit(START + window / 2), None);
+        assert_eq!([limit.admit(START + window), limit.admit(START + window)], [Some(8), Some(0)]);
     }
 
     #[test]

@@ -145,6 +145,9 @@ pub struct RangeChanges {
     /// The ranges that the store's replicas cannot serve, whether they lead or not. The list replaces that of the
     /// previous report, and may be cut off if it is very long.
     pub stalls: Vec<Stall>,
+    /// The reads per second that the store serves under read leases, for its busiest such ranges. The list replaces
+    /// that of the previous report.
+    pub leased_reads: Vec<(RangeId, u32)>,
 }
 
 /// A range that has been unable to serve requests for several seconds, as one of its replicas sees it.

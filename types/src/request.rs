@@ -364,6 +364,33 @@ pub struct RangeReply {
     pub timestamp: Timestamp,
     /// The command's result.
     pub reply: Reply,
+    /// What the command has waited for at the replica. For monitoring only.
+    pub waits: ReplyWaits,
+}
+
+impl RangeReply {
+    /// Returns the reply to a command that has not waited.
+    #[must_use]
+    pub const fn new(timestamp: Timestamp, reply: Reply) -> Self {
+        Self { timestamp, reply, waits: ReplyWaits { lock_micros: 0, consensus_micros: 0 } }
+    }
+}
+
+/// The parts of a command's time at a replica, in microseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReplyWaits {
+    /// The waits for the locks of transactions.
+    pub lock_micros: u32,
+    /// The time from the proposal until the reply, which includes a commit wait.
+    pub consensus_micros: u32,
+}
+
+impl ReplyWaits {
+    /// Converts a duration to the unit of the fields. It saturates after about an hour.
+    #[must_use]
+    pub fn micros(time: Duration) -> u32 {
+        u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
+    }
 }
 
 /// The result of a [`Command`].

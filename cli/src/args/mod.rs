@@ -416,13 +416,13 @@ pub struct Txn {
 /// The subcommands of `flotilla txn`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum TxnCommand {
-    /// List open transactions, oldest first, with the locks that they wait for. Exits with status 1 if the list is
-    /// incomplete.
+    /// List the open transactions of all nodes and gateways, oldest first, with their sessions and the locks that they
+    /// wait for. Exits with status 1 if the list is incomplete.
     Ls {
         /// List only transactions that the node with this id coordinates; 0 for gateways. Default: all nodes.
         #[arg(long)]
         node: Option<u64>,
-        /// Maximum number of transactions per node; 0 for the node's default limit.
+        /// Maximum number of transactions in the cluster, up to 10,000; 0 for 1,000.
         #[arg(long, default_value_t = 0)]
         limit: u64,
     },

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use flotilla_client::json::field::KeyFormat;
 use flotilla_client::{Client, Error, json};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
@@ -10,6 +11,7 @@ use flotilla_types::{ClusterId, Key, KeySpan, Timestamp, keys};
 use serde_json::{Value, json};
 
 use super::etcd::warn_if_missing;
+use super::key_names::with_key_names;
 use super::node::warn_of_minority_view;
 use super::placement::ranges;
 use crate::args::{Encoding, RangeCommand};
@@ -133,8 +135,7 @@ pub(crate) async fn range(
                 list_span(client, &right, 0, output).await?;
                 return Ok(ranges::report_skipped(skipped));
             }
-            let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(json::descriptor).collect();
-            list_ranges(&halves, output)?;
+            list_descriptors(client, &[result.left, result.right], output).await?;
         }
         RangeCommand::Split { key: None, span, count, alphabet, scatter, lifetime, .. } => {
             let logical = encoding.required_span(&span)?;
@@ -153,8 +154,7 @@ pub(crate) async fn range(
             output.result(&json!({ "splits": splits }), || format!("ended {}", counted(splits, "split")))?;
         }
         RangeCommand::Merge { range } => {
-            let merged: Vec<Value> = client.merge(range).await?.descriptor.iter().map(json::descriptor).collect();
-            list_ranges(&merged, output)?;
+            list_descriptors(client, &[client.merge(range).await?.descriptor], output).await?
         }
         RangeCommand::Scatter { span, etcd } => {
             let span = match etcd {
@@ -171,8 +171,7 @@ pub(crate) async fn range(
         }
         RangeCommand::Replicas { range, voters, learners } => {
             let result = client.change_replicas(range, voters, learners).await?;
-            let changed: Vec<Value> = result.descriptor.iter().map(json::descriptor).collect();
-            list_ranges(&changed, output)?;
+            list_descriptors(client, &[result.descriptor], output).await?;
         }
     }
     Ok(Outcome::Done)
@@ -191,8 +190,20 @@ fn split_key(encoding: Encoding, etcd: Option<&str>, text: &str) -> Result<Key, 
 }
 
 async fn list_span(client: &Client, span: &KeySpan, limit: u64, output: &mut Output<'_>) -> Result<(), Failure> {
-    let ranges: Vec<Value> = client.ranges(span, limit).await?.iter().map(range_object).collect();
-    list_ranges(&ranges, output)
+    let ranges = client.ranges(span, limit).await?;
+    let objects = |key_text: KeyFormat<'_>| Vec::from_iter(ranges.iter().map(|range| range_object(range, key_text)));
+    list_ranges(&with_key_names(client, objects).await, output)
+}
+
+async fn list_descriptors(
+    client: &Client,
+    ranges: &[Option<v1::RangeDescriptor>],
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    let objects = |key_text: KeyFormat<'_>| {
+        Vec::from_iter(ranges.iter().flatten().map(|range| json::descriptor(range, key_text)))
+    };
+    list_ranges(&with_key_names(client, objects).await, output)
 }
 
 fn list_ranges(ranges: &[Value], output: &mut Output<'_>) -> Result<(), Failure> {
@@ -203,8 +214,8 @@ fn list_ranges(ranges: &[Value], output: &mut Output<'_>) -> Result<(), Failure>
     output.list(&columns, ranges, |range| columns.iter().map(|column| cell(&range[*column])).collect())
 }
 
-fn range_object(range: &v1::Range) -> Value {
-    let mut object = range.descriptor.as_ref().map_or_else(|| json!({}), json::descriptor);
+fn range_object(range: &v1::Range, key_text: KeyFormat<'_>) -> Value {
+    let mut object = range.descriptor.as_ref().map_or_else(|| json!({}), |range| json::descriptor(range, key_text));
     object["leader"] = range.leaseholder.into();
     object["read_leases"] = range.stats.as_ref().map(|stats| stats.read_lease_holders.clone()).into();
     object["applied"] = range.stats.as_ref().map(|stats| stats.applied_index).into();

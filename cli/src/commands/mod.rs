@@ -8,6 +8,7 @@ mod cluster;
 mod coordination;
 mod debug_zip;
 mod etcd;
+mod key_names;
 mod kv;
 mod node;
 mod placement;

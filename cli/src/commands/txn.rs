@@ -1,126 +1,74 @@
 //! `flotilla txn`: lists open transactions.
-//!
-//! Each node knows only the transactions that it coordinates and the lock waits in the ranges that it leads. The
-//! command queries all nodes and joins their responses. If it was given gateways or a load balancer, it queries only
-//! those.
 
-use flotilla_client::{Client, Error, json};
-use flotilla_proto::v1;
+use flotilla_client::{Client, json};
 use serde_json::Value;
-use tokio::task::JoinSet;
 
 use super::cluster::cell;
+use super::key_names::with_key_names;
 use crate::args::TxnCommand;
 use crate::failure::{Failure, Outcome};
-use crate::output::{Output, print_stderr};
+use crate::output::Output;
+
+/// The length at which the table cuts off a statement, in characters. `--json` has more.
+const STATEMENT_CHARS_MAX: usize = 80;
 
 pub(crate) async fn run(client: &Client, command: &TxnCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let TxnCommand::Ls { node, limit } = command;
-    let NodeResponses { responses, unresponsive } = if client.reaches_nodes_directly().await? {
-        query_all_nodes(client, *limit).await?
-    } else {
-        print_stderr("note: listing only what the --host addresses know; for all nodes, give the address of a node");
-        query_seeds(client, *limit).await?
-    };
-    if let Some(node) = node
-        && responses.iter().all(|response| response.node_id != *node)
-        && unresponsive.iter().all(|(unresponsive, _)| unresponsive != node)
-    {
-        return Err(Failure::Usage(format!(
-            "node {node} is not in the cluster, or was not queried; see `flotilla node ls`"
-        )));
+    let TxnCommand::Ls { node, limit } = *command;
+    if let Some(node) = node.filter(|node| *node != 0) {
+        let nodes = client.nodes().await?;
+        if nodes.iter().all(|member| member.node_id != node) {
+            return Err(Failure::Usage(format!("node {node} is not in the cluster; see `flotilla node ls`")));
+        }
     }
-    let waits: Vec<&v1::LockWait> = responses.iter().flat_map(|response| &response.waits).collect();
-    let mut open: Vec<(u64, &v1::OpenTransaction)> = responses
-        .iter()
-        .filter(|response| node.is_none_or(|node| response.node_id == node))
-        .flat_map(|response| response.transactions.iter().map(|open| (response.node_id, open)))
-        .collect();
-    // Sort by id, which starts with the begin time. The reported ages are not comparable, because each node measured
-    // them at a different moment.
-    open.sort_by(|(_, one), (_, other)| one.txn_id.cmp(&other.txn_id));
-    let rows = open.into_iter().map(|(gateway, open)| json::transaction(gateway, open, &waits));
-    let rows = rows.collect::<Result<Vec<_>, Error>>()?;
-    let columns = ["txn", "age", "isolation", "priority", "node", "locks", "keys", "anchor", "waits for"];
+    let listed = client.cluster_transactions(limit).await?;
+    let mut rows = with_key_names(client, |key_text| json::transactions(&listed, key_text)).await;
+    rows.retain(|open| node.is_none_or(|node| open["node"] == node));
+    let columns =
+        ["txn", "age", "node", "user", "application", "pid", "state", "locks", "keys", "waits for", "statement"];
     output.list(&columns, &rows, row)?;
     // Report missing data only after printing the available rows.
-    let omitted = omitted(&responses, *node);
-    match (&unresponsive[..], omitted) {
-        ([], 0) => Ok(Outcome::Done),
-        ([], omitted) => Err(Failure::Data(format!("{omitted} newer transactions are not shown; increase --limit"))),
-        (unresponsive, _) => {
-            let unresponsive: Vec<String> =
-                unresponsive.iter().map(|(node, message)| format!("node {node}: {message}")).collect();
-            Err(Failure::Data(format!(
-                "the list is incomplete because some nodes did not respond: {}",
-                unresponsive.join("; ")
-            )))
-        }
-    }
-}
-
-/// The responses of all nodes, and the errors of those that did not respond.
-struct NodeResponses {
-    responses: Vec<v1::TransactionsResponse>,
-    /// Pairs of a node id and an error message.
-    unresponsive: Vec<(u64, String)>,
-}
-
-async fn query_seeds(client: &Client, limit: u64) -> Result<NodeResponses, Error> {
-    let mut responses = Vec::new();
-    for address in client.seeds() {
-        responses.push(client.transactions(&address, limit).await?);
-    }
-    Ok(NodeResponses { responses, unresponsive: Vec::new() })
-}
-
-async fn query_all_nodes(client: &Client, limit: u64) -> Result<NodeResponses, Error> {
-    let mut queries = JoinSet::new();
-    let mut queried = NodeResponses { responses: Vec::new(), unresponsive: Vec::new() };
-    for node in client.nodes().await? {
-        if !node.live {
-            queried.unresponsive.push((node.node_id, "not live".to_owned()));
-            continue;
-        }
-        let client = client.clone();
-        queries.spawn(async move { (node.node_id, client.transactions(&node.address, limit).await) });
-    }
-    for (node, response) in queries.join_all().await {
-        match response {
-            Ok(response) => queried.responses.push(response),
-            Err(error) => queried.unresponsive.push((node, error.to_string())),
-        }
-    }
-    queried.unresponsive.sort();
-    Ok(queried)
-}
-
-/// Returns the number of open transactions that the limit excluded from the responses.
-fn omitted(responses: &[v1::TransactionsResponse], node: Option<u64>) -> u64 {
-    let queried = responses.iter().filter(|response| node.is_none_or(|node| response.node_id == node));
-    queried.map(|response| response.open.saturating_sub(response.transactions.len() as u64)).sum()
+    let omitted = listed.open.saturating_sub(listed.transactions.len() as u64);
+    Err(Failure::Data(if !listed.whole_cluster {
+        format!("the list covers only node {}, which runs an earlier release", listed.node_id)
+    } else if !listed.missing.is_empty() {
+        format!("the list is incomplete because some nodes did not respond: {}", listed.missing.join("; "))
+    } else if omitted > 0 {
+        format!("{omitted} newer transactions are not shown; increase --limit")
+    } else {
+        return Ok(Outcome::Done);
+    }))
 }
 
 fn row(open: &Value) -> Vec<String> {
     let list = |field: &str| open[field].as_array().map(Vec::as_slice).unwrap_or_default();
-    let waits: Vec<String> = list("waits_for")
-        .iter()
-        .map(|wait| format!("{} held by {}", cell(&wait["key"]), cell(&wait["holder"])))
-        .collect();
-    let more = open["locks"].as_u64().unwrap_or_default() > list("keys").len() as u64;
-    let keys = format!("{}{}", cell(&open["keys"]), if more { ",…" } else { "" });
-    let or_none = |text: String| if text.is_empty() { "-".to_owned() } else { text };
+    let job = |id: &Value| id.as_u64().map(|id| format!("job {id}"));
+    let waits = list("waits_for").iter().map(|wait| {
+        let owner = wait["holder_pid"].as_i64().map(|pid| format!("pid {pid}")).or_else(|| job(&wait["holder_job"]));
+        format!("{} held by {}", cell(&wait["key"]), owner.unwrap_or_else(|| cell(&wait["holder"])))
+    });
+    // One key shows which table is affected, and keeps the lines short.
+    let more = if open["locks"].as_u64().is_some_and(|locks| locks > 1) { ",…" } else { "" };
     vec![
         cell(&open["txn"]),
         age(open["age_ms"].as_u64().unwrap_or_default()),
-        cell(&open["isolation"]),
-        cell(&open["priority"]),
-        cell(&open["node"]),
+        cell(if open["node"] == 0 { &open["process"] } else { &open["node"] }),
+        one_line(&open["user"]),
+        one_line(&open["application"]),
+        job(&open["job"]).unwrap_or_else(|| cell(&open["pid"])),
+        if open["aborted"] == true { "aborted".to_owned() } else { cell(&open["state"]) },
         cell(&open["locks"]),
-        or_none(keys),
-        cell(&open["anchor"]),
-        if open["aborted"] == true { "aborted".to_owned() } else { or_none(waits.join(", ")) },
+        cell(&open["keys"][0]) + more,
+        cell(&Vec::from_iter(waits).join(", ").into()),
+        one_line(&open["statement"]),
     ]
+}
+
+/// Formats text that a client has chosen. With control characters, it could forge output on the terminal.
+fn one_line(text: &Value) -> String {
+    let text = cell(text);
+    let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
+    let line = Vec::from_iter(words).join(" ");
+    line.char_indices().nth(STATEMENT_CHARS_MAX).map_or_else(|| line.clone(), |(end, _)| format!("{}…", &line[..end]))
 }
 
 /// Formats an age with at most two units.

@@ -102,13 +102,33 @@ impl Client {
         let timeout = self.timeout().min(self.shared.options.attempt_timeout);
         let mut admin = admin_client(node.channel(), self.shared.options.message_bytes_max);
         self.shared.pool.log_in(&node, timeout).await.map_err(|failure| failure.error)?;
-        let mut request = self.shared.pool.request(v1::TransactionsRequest { transactions_max });
+        let mut request = self.shared.pool.request(v1::TransactionsRequest { transactions_max, whole_cluster: false });
         request.set_timeout(timeout);
         match tokio::time::timeout(timeout, admin.transactions(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(Failure::from_status(&status, address).error),
             Err(_) => Err(Failure::timed_out(address, timeout).error),
         }
+    }
+
+    /// Lists the open transactions of all nodes and gateways, oldest first, and all lock waits. `transactions_max`
+    /// limits the number of transactions; 0 selects the default.
+    ///
+    /// # Errors
+    /// See [`Error`]. Nodes that do not respond are listed in the response, and cause no error.
+    pub async fn cluster_transactions(&self, transactions_max: u64) -> Result<v1::TransactionsResponse, Error> {
+        let request = v1::TransactionsRequest { transactions_max, whole_cluster: true };
+        self.admin(RetrySafety::Idempotent, request, |mut admin, r| async move { admin.transactions(r).await }).await
+    }
+
+    /// Formats up to 1,000 logical keys with the names of their SQL tables, and lists the tables in up to 100 spans.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn describe_keys(&self, keys: &[Key], spans: &[KeySpan]) -> Result<v1::DescribeKeysResponse, Error> {
+        let keys = keys.iter().cloned().map(Key::into_bytes).collect();
+        let request = v1::DescribeKeysRequest { keys, spans: spans.iter().cloned().map(Into::into).collect() };
+        self.admin(RetrySafety::Idempotent, request, |mut admin, r| async move { admin.describe_keys(r).await }).await
     }
 
     /// Splits the range that contains the logical key `key`, which becomes the start key of the right-hand range. The

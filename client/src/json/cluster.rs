@@ -1,10 +1,12 @@
-//! Nodes, range descriptors, settings, jobs and events as JSON.
+//! Nodes, range descriptors, settings, jobs, events and backup schedules as JSON.
+
+use std::time::Duration;
 
 use flotilla_proto::v1;
 use flotilla_types::{Key, SplitExpiry};
 use serde_json::{Value, json};
 
-use super::field::{job_percent, job_state, key_text, membership, time};
+use super::field::{KeyFormat, job_percent, job_state, membership, time};
 
 /// Converts a node to JSON.
 #[must_use]
@@ -23,7 +25,7 @@ pub fn node(node: &v1::Node) -> Value {
 
 /// Converts a range descriptor to JSON.
 #[must_use]
-pub fn descriptor(descriptor: &v1::RangeDescriptor) -> Value {
+pub fn descriptor(descriptor: &v1::RangeDescriptor, key_text: KeyFormat<'_>) -> Value {
     let replicas: Vec<String> = descriptor.replicas.iter().map(replica).collect();
     json!({
         "range": descriptor.range_id,
@@ -97,4 +99,30 @@ pub fn event(event: &v1::Event) -> Value {
         "user": event.user,
         "message": event.message,
     })
+}
+
+/// Converts a schedule of backups to JSON.
+#[must_use]
+pub fn backup_schedule(schedule: &v1::BackupSchedule) -> Value {
+    json!({
+        "schedule": schedule.name,
+        "url": schedule.url,
+        "key_file": schedule.key_file,
+        "every": interval(schedule.interval_ms),
+        "full_every": interval(schedule.full_interval_ms),
+        "retain": interval(schedule.retention_ms),
+        "last_backup": schedule.last_backup.map(|end| time(end.wall)),
+        "last_job": schedule.last_job_id,
+        "next_run": time(schedule.next_run),
+        "overdue": schedule.overdue,
+    })
+}
+
+/// Formats an interval. Whole days stay days, which `humantime` would convert to months of 30.44 days.
+fn interval(milliseconds: u64) -> String {
+    let day = 86_400_000;
+    match milliseconds % day {
+        0 => format!("{}d", milliseconds / day),
+        _ => humantime::format_duration(Duration::from_millis(milliseconds)).to_string(),
+    }
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_proto::v1;
-use flotilla_types::{Key, KeySpan, keys};
+use flotilla_types::{Key, KeySpan, Keyspace, keys};
 
 /// Formats nanoseconds since the Unix epoch as RFC 3339 in UTC, with milliseconds.
 #[must_use]
@@ -23,31 +23,27 @@ pub fn key_span(span: &v1::KeySpan) -> KeySpan {
     KeySpan { start: Key::new(span.start.clone()), end: span.end.clone().map_or(Key::MAX, Key::new) }
 }
 
-/// Formats a key like `{:#}`, which includes the values of a SQL row. A row of an etcd keyspace is shown as
-/// `/etcd/NAME/ROW`, and the end of the keyspace as `/etcd/NAME/Max`.
-#[must_use]
-pub fn key_text(key: &Key) -> String {
-    let text = format!("{key:#}");
-    // A name needs no escapes, so the first one is the byte that ends the name.
-    let Some((keyspace, rest)) = text.split_once('\\').filter(|_| text.starts_with("/etcd/")) else { return text };
-    match rest.strip_prefix("x00") {
-        Some(row) => format!("{keyspace}/{row}"),
-        None if rest == "x01" => format!("{keyspace}/Max"),
-        None => text,
-    }
-}
+/// Formats a key, including the values of a SQL row.
+pub type KeyFormat<'a> = &'a dyn Fn(&Key) -> String;
+
+/// The [`KeyFormat`] that needs no catalog, and shows SQL tables and indexes by their ids.
+pub const KEY_IDS: KeyFormat<'static> = &|key| format!("{key:#}");
 
 /// Formats the span of a grant or a policy. An etcd keyspace is shown as `etcd:NAME`, and some of its keys as
-/// `etcd:NAME[START, END)`.
+/// `etcd:NAME[START, END)`. A SQL table or index is shown by its first key.
 #[must_use]
-pub fn span_text(span: &KeySpan) -> String {
-    let Some((name, _)) = keys::etcd_parts(&span.start) else { return span.to_string() };
+pub fn span_text(span: &KeySpan, key_text: KeyFormat<'_>) -> String {
+    let bounds = || format!("[{}, {})", key_text(&span.start), key_text(&span.end));
+    if span.start.keyspace() == Keyspace::Sql && *span == KeySpan::prefix(span.start.clone()) {
+        return key_text(&span.start);
+    }
+    let Some((name, _)) = keys::etcd_parts(&span.start) else { return bounds() };
     let all = KeySpan::prefix(keys::etcd(name, &[keys::ETCD_KEYS]));
     if *span == all || *span == keys::etcd_span(name) {
         return format!("etcd:{name}");
     }
     if !all.covers(span) {
-        return format!("[{}, {})", key_text(&span.start), key_text(&span.end));
+        return bounds();
     }
     let bound = |key: &Key| match key.as_bytes().strip_prefix(all.start.as_bytes()) {
         Some(etcd_key) => etcd_key.escape_ascii().to_string(),
@@ -58,8 +54,8 @@ pub fn span_text(span: &KeySpan) -> String {
 
 /// Formats the span of a policy. The default policy has none.
 #[must_use]
-pub fn policy_span(span: Option<&v1::KeySpan>) -> String {
-    span.map_or_else(|| "default".to_owned(), |span| span_text(&key_span(span)))
+pub fn policy_span(span: Option<&v1::KeySpan>, key_text: KeyFormat<'_>) -> String {
+    span.map_or_else(|| "default".to_owned(), |span| span_text(&key_span(span), key_text))
 }
 
 /// Returns whether the placement driver has finished starting and has settled.

@@ -4,11 +4,11 @@ use flotilla_proto::v1::{self, SplitFinding};
 use flotilla_types::Key;
 use serde_json::{Value, json};
 
-use super::field::{is_settled, key_span, key_text, policy_span, whole};
+use super::field::{KeyFormat, is_settled, key_span, policy_span, whole};
 
 /// Converts the placement driver's status to JSON.
 #[must_use]
-pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
+pub fn placement_status(status: &v1::PlacementStatusResponse, key_text: KeyFormat<'_>) -> Value {
     let ranges = status.ranges.unwrap_or_default();
     let datacenters = status.datacenters.iter().map(|dc| {
         with_totals(json!({ "datacenter": dc.datacenter, "nodes": dc.nodes, "nodes_live": dc.nodes_live }), dc.totals)
@@ -42,8 +42,8 @@ pub fn placement_status(status: &v1::PlacementStatusResponse) -> Value {
     let round_trips =
         round_trips.map(|pair| json!({ "between": [pair.first, pair.second], "round_trip_ms": pair.round_trip_ms }));
     let unsatisfiable = status.unsatisfiable.iter();
-    let unsatisfiable =
-        unsatisfiable.map(|policy| json!({ "span": policy_span(policy.span.as_ref()), "reason": policy.reason }));
+    let unsatisfiable = unsatisfiable
+        .map(|policy| json!({ "span": policy_span(policy.span.as_ref(), key_text), "reason": policy.reason }));
     let hints = status.follow_load_hints.iter();
     let hints =
         hints.map(|hint| json!({ "node": hint.node_id, "requests_per_second": whole(hint.requests_per_second) }));
@@ -82,7 +82,7 @@ fn with_totals(mut object: Value, totals: Option<v1::PlacementTotals>) -> Value 
 
 /// Converts a hot range to JSON.
 #[must_use]
-pub fn hot_range(range: &v1::HotRange) -> Value {
+pub fn hot_range(range: &v1::HotRange, key_text: KeyFormat<'_>) -> Value {
     let span = key_span(&range.span.clone().unwrap_or_default());
     json!({
         "range": range.range_id,

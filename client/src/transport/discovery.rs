@@ -32,10 +32,10 @@ pub(crate) async fn run(pool: Arc<Pool>, options: Options) {
     }
 }
 
-/// Fetches the node list, and adds the nodes to the pool if the client may connect to them. Returns whether it may.
-pub(crate) async fn refresh(pool: &Pool, options: &Options, timeout: Duration) -> Result<bool, Error> {
+/// Fetches the node list, and adds the nodes to the pool if the client may connect to them.
+async fn refresh(pool: &Pool, options: &Options, timeout: Duration) -> Result<(), Error> {
     if options.discovery == Discovery::Never {
-        return Ok(false);
+        return Ok(());
     }
     let (attempt_timeout, bytes_max) = (options.attempt_timeout, options.message_bytes_max);
     let policy = RetryPolicy::new(RetrySafety::Idempotent, timeout, attempt_timeout);
@@ -46,15 +46,15 @@ pub(crate) async fn refresh(pool: &Pool, options: &Options, timeout: Duration) -
     let advertised: Vec<_> = nodes.iter().map(|node| node.address.clone()).collect();
     // A gateway lists no nodes.
     if advertised.is_empty() {
-        return Ok(false);
+        return Ok(());
     }
     if !pool.discovers() && !share_an_address(&pool.seeds(), &advertised, options.connect_timeout).await {
-        return Ok(false);
+        return Ok(());
     }
     let distant = distant_nodes(&pool.seeds(), &nodes, options.connect_timeout).await;
     pool.refresh(&advertised);
     distant.iter().for_each(|distant| pool.set_distant(distant));
-    Ok(true)
+    Ok(())
 }
 
 /// Returns the addresses of the nodes in whose regions none of the `given` addresses is. Returns `None` if there are

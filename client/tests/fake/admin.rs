@@ -108,27 +108,39 @@ impl Admin for Node {
         _: Request<v1::TransactionsRequest>,
     ) -> Result<Response<v1::TransactionsResponse>, Status> {
         let id = |n: usize| Bytes::from(vec![n as u8; 16]);
-        // Each node coordinates one transaction, and reports a lock wait of the next node's transaction.
-        let number = self.number;
-        let transactions = vec![v1::OpenTransaction {
+        let row = Bytes::from_static(b"\x08*@A*@Bk");
+        let open = |number: usize| v1::OpenTransaction {
             txn_id: id(number),
-            // Ids start with the begin time, so the smallest id is the oldest transaction.
-            age_ms: 2000_u64.saturating_sub(1000 * number as u64),
-            isolation: v1::Isolation::Snapshot.into(),
-            priority: v1::Priority::High.into(),
+            age_ms: 2000 - 1000 * number as u64,
             locks: 5,
-            first_locks: vec![Bytes::from_static(b"\x10\0\0\0\0a"), Bytes::from_static(b"\x10\0\0\0\0b")],
-            anchor: Some(Bytes::from_static(b"\x10\0\0\0\0a")),
-            aborted: false,
-        }];
-        let waits = vec![v1::LockWait {
-            waiter: id(number + 1),
-            holder: id(number),
-            key: Bytes::from_static(b"\x10\0\0\0\0b"),
-            waiting_ms: 40,
-        }];
-        let response = v1::TransactionsResponse { node_id: number as u64 + 1, transactions, waits, open: 1 };
+            first_locks: vec![Bytes::from_static(b"\x10\0\0\0\0a"), row.clone()],
+            node_id: number as u64 + 1,
+            user: "app".to_owned(),
+            session: Some(v1::TransactionSession {
+                pid: 7 + number as i32,
+                application: "web".to_owned(),
+                state: "active".to_owned(),
+                statement: "DELETE\n\x1b[2J".to_owned(),
+            }),
+            ..v1::OpenTransaction::default()
+        };
+        let response = v1::TransactionsResponse {
+            node_id: self.number as u64 + 1,
+            transactions: vec![open(0), open(1)],
+            waits: vec![v1::LockWait { waiter: id(1), holder: id(0), key: row.clone(), waiting_ms: 40 }],
+            open: 2,
+            whole_cluster: true,
+            missing: self.world.lock().cut_off.iter().map(|at| format!("node {}: not connected", at + 1)).collect(),
+        };
         self.serve("transactions", None, |_| response.clone()).await
+    }
+
+    async fn describe_keys(
+        &self,
+        request: Request<v1::DescribeKeysRequest>,
+    ) -> Result<Response<v1::DescribeKeysResponse>, Status> {
+        let keys = vec!["/sql/shop.public.orders@pk/k".to_owned(); request.get_ref().keys.len()];
+        self.serve("describe_keys", None, |_| v1::DescribeKeysResponse { keys: keys.clone(), spans: Vec::new() }).await
     }
 
     async fn protect(&self, request: Request<v1::ProtectRequest>) -> Result<Response<v1::ProtectResponse>, Status> {

@@ -108,6 +108,7 @@ impl Router {
         };
         let waited = clock.mono().saturating_sub(began);
         trace::record_backoff(waited);
+        trace::times::record_pause(began, began + waited, |times| &mut times.admission);
         metrics::histogram!("flotilla_admission_wait_seconds").record(waited.as_secs_f64());
         admitted
     }

@@ -22,7 +22,7 @@ use std::time::Duration;
 use flotilla_types::budget::{Consumer, MemoryTotal};
 use flotilla_types::{
     Account, ClusterVersion, GatewayId, Generation, Key, Origin, PeerStatus, Purpose, RangeDescriptor, RangeId,
-    RequestId, SafetyRule, StoreId, Timestamp, WorkClass, nanoseconds,
+    RequestId, SafetyRule, StoreId, Timestamp, TxnId, WorkClass, nanoseconds,
 };
 use futures::future::{Either, select};
 use metrics::Counter;
@@ -40,9 +40,9 @@ use crate::state::txn::collect::CollectQueue;
 use crate::state::txn::heartbeat::Heartbeat;
 use crate::state::txn::limiter::CleanupLimiter;
 use crate::state::txn::memory::TxnMemory;
-use crate::state::txn::registry::{Registry, Waits};
+use crate::state::txn::registry::{Registry, TxnOwner};
 use crate::state::watch::registry::WatchRegistry;
-use crate::{ChangeSorter, Clock, KvError, LockWait, OpenTxn, RouterConfig, Tasks, Tracer, Transport};
+use crate::{ChangeSorter, Clock, KvError, OpenTxn, RouterConfig, Tasks, Tracer, Transport};
 
 /// Routes requests to the replicas that can serve them. Cloning is cheap, and clones share their caches.
 #[derive(Clone)]
@@ -52,6 +52,8 @@ pub struct Router {
     pub(crate) origin: Origin,
     /// The party to which the transactions of this handle are charged, if any.
     pub(crate) consumer: Option<Consumer>,
+    /// See [`Router::owned_by`].
+    pub(crate) owner: Option<TxnOwner>,
     /// Whether requests retry `Overloaded` until their deadline. A large transaction causes such responses itself, and
     /// would cause them again after a restart, so it slows down instead of failing.
     pub(crate) outwaits_overload: bool,
@@ -82,8 +84,6 @@ pub(crate) struct Shared {
     pub(crate) rng: JitterRng,
     /// The transactions that this gateway coordinates.
     pub(crate) registry: Registry,
-    /// Lock waits in ranges that this node leads.
-    pub(crate) waits: Waits,
     /// Limits the background cleanup of ended transactions.
     pub(crate) cleanup_limiter: CleanupLimiter,
     pub(crate) collect_queue: CollectQueue,
@@ -121,7 +121,7 @@ impl Router {
         let replicas = Replicas::default();
         let cache = RangeCache::default();
         let request_counter = AtomicU32::new(0);
-        let (registry, waits, cleanup_limiter) = (Registry::default(), Waits::default(), CleanupLimiter::default());
+        let (registry, cleanup_limiter) = (Registry::default(), CleanupLimiter::default());
         let txn_memory = TxnMemory::new(&config.txn, &config.memory);
         let shared = Shared {
             watches: Mutex::new(WatchRegistry::new(config.watch)),
@@ -141,7 +141,6 @@ impl Router {
             admission: AdmissionQueues::default(),
             rng,
             registry,
-            waits,
             cleanup_limiter,
             collect_queue: CollectQueue::default(),
             clock_polls: ClockPolls::default(),
@@ -156,6 +155,7 @@ impl Router {
             shared: Arc::new(shared),
             origin: Origin::default(),
             consumer: None,
+            owner: None,
             outwaits_overload: false,
             waits_for_storage: false,
             txn: None,
@@ -222,6 +222,12 @@ impl Router {
         Self { consumer: Some(consumer.clone()), ..self.clone() }
     }
 
+    /// Returns a handle whose transactions are listed as those of `owner`.
+    #[must_use]
+    pub fn owned_by(&self, owner: TxnOwner) -> Self {
+        Self { owner: Some(owner), ..self.clone() }
+    }
+
     /// Generates a unique request id whose issue time is now.
     ///
     /// # Errors
@@ -239,6 +245,17 @@ impl Router {
         let descriptor = self.shared.cache.owner(key)?;
         let leader = self.shared.replicas.leader(descriptor.range)?;
         Some((descriptor, leader))
+    }
+
+    /// Returns whether the range of `key` has its leader near this process, but no quorum, as far as that is cached.
+    /// The datacenters of one region count as near.
+    #[must_use]
+    pub fn has_remote_quorum(&self, key: &Key) -> bool {
+        const NEAR: Duration = Duration::from_millis(8);
+        let transport = &self.shared.transport;
+        let is_near = |store| !transport.is_remote(store) || transport.round_trip(store).is_none_or(|time| time < NEAR);
+        self.cached_leader(key)
+            .is_some_and(|(range, leader)| is_near(leader) && !range.is_quorum(|it| is_near(it.store)))
     }
 
     /// Returns the newest cluster version that is known to be active. The router sends only what that version allows.
@@ -331,7 +348,7 @@ impl Router {
 
     /// Sleeps for the next delay of `backoff`, with jitter from the router's seed.
     pub async fn back_off(&self, backoff: &mut Backoff) {
-        self.shared.clock.sleep(backoff.next_delay(&self.shared.rng)).await;
+        self.pause(backoff.next_delay(&self.shared.rng), Duration::MAX).await;
     }
 
     /// Returns the executor of background work.
@@ -353,10 +370,10 @@ impl Router {
         (registry.count(), registry.oldest(max, self.shared.clock.physical()))
     }
 
-    /// Returns the current lock waits in ranges that this node leads.
+    /// Returns each open transaction that has an owner, and whether it may have locks.
     #[must_use]
-    pub fn lock_waits(&self) -> Vec<LockWait> {
-        self.shared.waits.list(self.shared.clock.mono())
+    pub fn transaction_owners(&self) -> Vec<(TxnId, TxnOwner, bool)> {
+        self.shared.registry.owners()
     }
 
     /// Updates the gauges for open transactions, their locks and their buffers. Called on demand, off the hot path.

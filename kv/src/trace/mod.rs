@@ -6,9 +6,10 @@
 //!
 //! A [`Trace`] is a summary for the slow request log and `EXPLAIN ANALYZE`, and does not depend on sampling. A request
 //! that is sampled for distributed tracing also has a span (span.rs), with a child for each attempt, that is, for each
-//! message to a replica.
+//! message to a replica. A SQL statement, which sends many requests, adds up their waits in times.rs.
 
 pub(crate) mod span;
+pub(crate) mod times;
 
 use std::cell::RefCell;
 use std::future::poll_fn;

@@ -340,7 +340,14 @@ impl Txn {
         }
         let now = self.read_clock()?;
         let (shared, options) = (&self.router.shared, &self.options);
-        shared.registry.insert(self.record.id(), options.isolation, options.priority, self.record.heartbeat(), now);
+        let owner = (self.router.origin.account, self.router.owner);
+        shared.registry.insert(
+            self.record.id(),
+            (options.isolation, options.priority),
+            owner,
+            self.record.heartbeat(),
+            now,
+        );
         Ok(self.timestamps.start(options, now, now.plus(shared.clock.max_offset())))
     }
 

@@ -445,9 +445,9 @@ impl State {
             Command::Admin(admin) => self.admin(&descriptor, admin, now),
             Command::Txn { header, op: TxnOp::Get { key, lock: None } } => {
                 let at = ReadAt::Timestamp { timestamp: header.read, limit: header.limit };
-                let RangeReply { timestamp, reply } = self.read(at, &Read::Get { key: key.clone() }, now)?;
+                let RangeReply { timestamp, reply, .. } = self.read(at, &Read::Get { key: key.clone() }, now)?;
                 let Reply::Get(row) = reply else { panic!("a get returned {reply:?}") };
-                Ok(RangeReply { timestamp, reply: Reply::Txn { result: TxnOpResult::Row(row), locked: None } })
+                Ok(RangeReply::new(timestamp, Reply::Txn { result: TxnOpResult::Row(row), locked: None }))
             }
             other => panic!("the transactions of these tests only get single keys: {other:?}"),
         }
@@ -502,7 +502,7 @@ impl State {
             Read::Protect { .. } => Reply::Protected,
             Read::LocalLimit { .. } => Reply::LocalLimit { limit: now, resume: None },
         };
-        Ok(RangeReply { timestamp: at, reply })
+        Ok(RangeReply::new(at, reply))
     }
 
     /// Writes a version at an arbitrary timestamp, as a node with a different clock would.
@@ -524,7 +524,7 @@ impl State {
     }
 
     fn write(&mut self, id: RequestId, write: &Write, now: Timestamp) -> Result<RangeReply, RangeError> {
-        let done = |timestamp, result| Ok(RangeReply { timestamp, reply: Reply::Write(result) });
+        let done = |timestamp, result| Ok(RangeReply::new(timestamp, Reply::Write(result)));
         if let Some(first) = write.span().map(|span| span.start)
             && !matches!(write, Write::DeleteRange { .. })
             && let Some(timestamp) = self.earlier(&first, id)
@@ -586,14 +586,14 @@ impl State {
         let full = live.len() as u64 == keys_max;
         let resume = live.last().filter(|_| full).map(Key::next);
         let result = WriteResult::Deleted { keys: live.len() as u64, resume };
-        let reply = RangeReply { timestamp: now, reply: Reply::Write(result) };
+        let reply = RangeReply::new(now, Reply::Write(result));
         self.dedup_records.insert(anchor, (reply.clone(), span.end.clone()));
         Ok(reply)
     }
 
     fn admin(&mut self, now: &RangeDescriptor, admin: &Admin, at: Timestamp) -> Result<RangeReply, RangeError> {
         let stale = || RangeError::GenerationMismatch { current: Box::new(now.clone()) };
-        let result = |descriptors| Ok(RangeReply { timestamp: at, reply: Reply::Admin(descriptors) });
+        let result = |descriptors| Ok(RangeReply::new(at, Reply::Admin(descriptors)));
         match admin {
             Admin::Split { generation, .. }
             | Admin::ChangeReplicas { generation, .. }

@@ -18,11 +18,11 @@ use flotilla_security::tls::CertificateInfo;
 use flotilla_security::token::TokenError;
 pub(crate) use flotilla_system::auth::audit::Action;
 use flotilla_system::auth::audit::{AuditLog, Auditor, Details, Outcome, Record, truncated};
+use flotilla_types::RateLimit;
 use hyper::http::Extensions;
 use parking_lot::Mutex;
 
 use super::denial::Denial;
-use crate::rate_limit::RateLimit;
 
 /// The `tracing` target of the audit log.
 pub const TARGET: &str = "audit";

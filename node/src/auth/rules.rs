@@ -128,6 +128,7 @@ rules! {
     "/flotilla.v1.Admin/Nodes" => User,
     "/flotilla.v1.Admin/Ranges" => Monitor,
     "/flotilla.v1.Admin/Protections" => Monitor,
+    "/flotilla.v1.Admin/DescribeKeys" => Monitor,
     // Polling the locks of open transactions would reveal most of the keys that applications write.
     "/flotilla.v1.Admin/Transactions" => Admin,
     // It writes to the Raft log of each range, and reads all data.
@@ -221,7 +222,9 @@ rules! {
     "/api/ranges" => Monitor,
     "/api/placement" => Monitor,
     "/api/whatif" => Monitor,
+    "/api/tables" => Monitor,
     "/api/jobs" => Monitor,
+    "/api/backups" => Monitor,
     "/api/events" => Monitor,
     "/api/settings" => Monitor,
     "/api/transactions" => Admin,

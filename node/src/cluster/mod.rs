@@ -11,6 +11,7 @@
 //! - `monitor` logs faults, such as unreachable peers or a stalled Raft log.
 //! - `protections` polls the protected timestamps.
 //! - `driver` (placement) is active only on the node that leads the system range.
+//! - `link_load` exports, on the same node, the load of the links between datacenters.
 //! - `consistency` compares the replicas of the ranges that this node leads.
 
 mod catch_up;
@@ -18,6 +19,7 @@ mod consistency;
 mod driver;
 mod gateway;
 mod joining;
+mod link_load;
 mod monitor;
 mod protections;
 mod range_worker;
@@ -71,7 +73,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub struct Cluster {
     id: ClusterId,
     router: Router,
-    peers: Arc<Peers>,
+    pub(crate) peers: Arc<Peers>,
     /// `None` on a gateway.
     store: Option<StoreHandle>,
     system: System,
@@ -140,6 +142,7 @@ impl Cluster {
         tasks.spawn(rediscover_peers(registrar, config.join));
         tasks.spawn(protections::poll(router.clone(), store.clone(), config.gc_interval));
         tasks.spawn(driver::run(runner, cluster.placement.clone(), Arc::clone(range_worker)));
+        tasks.spawn(link_load::run(system, cluster.placement.clone()));
         let checker = ConsistencyChecker {
             cluster: Arc::clone(&cluster),
             router: router.clone(),

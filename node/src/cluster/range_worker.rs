@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use flotilla_kv::{KvError, Router};
 use flotilla_system::events::{Event, EventLog};
-use flotilla_types::{Key, RangeDescriptor, RangeId};
+use flotilla_types::{Key, RangeDescriptor, RangeId, RateLimit};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -18,7 +18,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::peer::directory::Directory;
 use crate::ports::{Push, RangeTasks};
-use crate::rate_limit::RateLimit;
 use crate::store::StoreHandle;
 
 /// Maximum number of concurrent addressing record updates or lookups.

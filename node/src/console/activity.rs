@@ -1,69 +1,19 @@
-//! Open transactions and SQL statements. Each process knows only its own, so a page merges the reports of all.
+//! The pages of transactions and of SQL statements, which show the activity of all nodes and gateways.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use flotilla_client::json::transaction;
-use flotilla_proto::internal::{self as wire, ProcessActivity};
-use flotilla_sql_lite::{BusySession, StatementTotals};
-use flotilla_types::milliseconds;
-use parking_lot::Mutex;
+use flotilla_client::json;
+use flotilla_kv::WaitTimes;
+use flotilla_sql_lite::{ActivityQuery, Collection, Engine, StatementTotals};
+use futures::future::join;
 use serde_json::{Value, json};
 
+use super::history::wall_time;
 use crate::rpc::{NodeContext, messages};
 
-/// Maximum length of each list, in the report of one process and on a page.
+/// Maximum length of each list.
 const ROWS_MAX: usize = 100;
-const WAITS_MAX: usize = 1000;
-const GATEWAYS_MAX: usize = 128;
-/// How long the report of a gateway is used. This tolerates one failed exchange.
-const GATEWAY_REPORT_LIFETIME: Duration = Duration::from_secs(12);
-
-/// Reports the activity of this process, and holds the reports that gateways have sent to it.
-pub(super) struct Activity {
-    context: Arc<dyn NodeContext>,
-    instance: u64,
-    gateways: Mutex<Vec<(Instant, ProcessActivity)>>,
-}
-
-impl Activity {
-    pub(super) fn new(context: Arc<dyn NodeContext>) -> Self {
-        Self { context, instance: rand::random(), gateways: Mutex::default() }
-    }
-
-    pub(super) fn own(&self) -> ProcessActivity {
-        let name = process_name(self.context.as_ref());
-        let mut report = ProcessActivity { name, instance: self.instance, ..ProcessActivity::default() };
-        if let Some((system, (_, node))) = self.context.system().zip(self.context.identity()) {
-            let waits = &mut report.transactions.insert(messages::transactions(&system.router, node.0, ROWS_MAX)).waits;
-            waits.sort_by_key(|wait| Reverse(wait.waiting_ms));
-            waits.truncate(WAITS_MAX);
-        }
-        if let Some(engine) = self.context.sql_engine() {
-            report.sessions = engine.busy_sessions(ROWS_MAX).into_iter().map(session_message).collect();
-            report.statements = engine.top_statements(ROWS_MAX).into_iter().map(statement_message).collect();
-        }
-        report
-    }
-
-    pub(super) fn record_gateway(&self, report: ProcessActivity) {
-        let mut gateways = self.gateways.lock();
-        gateways
-            .retain(|(received, old)| old.instance != report.instance && received.elapsed() < GATEWAY_REPORT_LIFETIME);
-        if gateways.len() < GATEWAYS_MAX {
-            gateways.push((Instant::now(), report));
-        }
-    }
-
-    /// Returns the report of this process, and the recent ones of gateways.
-    pub(super) fn known(&self) -> Vec<ProcessActivity> {
-        let (own, gateways) = (self.own(), self.gateways.lock());
-        let recent = gateways.iter().filter(|(received, _)| received.elapsed() < GATEWAY_REPORT_LIFETIME);
-        [own].into_iter().chain(recent.map(|(_, report)| report.clone())).collect()
-    }
-}
 
 pub(super) fn process_name(context: &dyn NodeContext) -> String {
     match (context.gateway_address(), context.identity()) {
@@ -73,74 +23,68 @@ pub(super) fn process_name(context: &dyn NodeContext) -> String {
     }
 }
 
-fn session_message(BusySession { process_id, user, state, statement, age }: BusySession) -> wire::BusySession {
-    let (user, state) = (user.to_string(), state.to_owned());
-    wire::BusySession { process_id, user, state, statement, age_ms: milliseconds(age) }
-}
-
-fn statement_message(totals: StatementTotals) -> wire::StatementTotals {
-    let StatementTotals { statement, calls, errors, retries, rows, time, time_max } = totals;
-    let [total_ms, max_ms] = [time, time_max].map(|time| time.as_secs_f64() * 1e3);
-    wire::StatementTotals { statement: statement.to_string(), calls, errors, retries, rows, total_ms, max_ms }
-}
-
 /// Returns the number of open transactions, and the oldest ones with their waits.
-pub(super) fn transactions(reports: &[ProcessActivity]) -> (u64, Value) {
-    let lists = || reports.iter().filter_map(|report| Some((&report.name, report.transactions.as_ref()?)));
-    let waits: Vec<_> = lists().flat_map(|(_, list)| &list.waits).collect();
-    let open = lists().flat_map(|(name, list)| list.transactions.iter().map(move |txn| (name, list.node_id, txn)));
-    let mut open: Vec<_> = open.collect();
-    // An id starts with the begin time. Ages are not comparable, because they were measured at different moments.
-    open.sort_by_key(|&(_, _, txn)| &txn.txn_id);
-    let rows = open.into_iter().take(ROWS_MAX).filter_map(|(name, node, txn)| {
-        let mut object = transaction(node, txn, &waits).ok()?;
-        object["process"] = name.as_str().into();
-        Some(object)
-    });
-    (lists().map(|(_, list)| list.open).sum(), rows.collect())
+pub(super) async fn transactions(engine: &Engine) -> Value {
+    let query = ActivityQuery { transactions: ROWS_MAX, ..ActivityQuery::SESSIONS };
+    let (all, names) = join(engine.collect_activity(query), engine.key_names()).await;
+    let mut listed = messages::transactions(&all.activity, ROWS_MAX);
+    listed.whole_cluster = true;
+    let transactions = json::transactions(&listed, &|key| names.key(key));
+    json!({ "open": listed.open, "transactions": transactions, "missing": listed.missing })
 }
 
-/// Returns the busy sessions with the oldest statements.
-pub(super) fn sessions(reports: &[ProcessActivity]) -> Value {
-    let sessions = reports.iter().flat_map(|report| report.sessions.iter().map(|session| (&report.name, session)));
-    let mut sessions: Vec<_> = sessions.collect();
-    sessions.sort_by_key(|(_, session)| Reverse(session.age_ms));
-    let rows = sessions.into_iter().take(ROWS_MAX).map(|(process, session)| {
+/// Returns the sessions that are not idle, and the statements with the highest total time.
+pub(super) async fn statements(engine: &Engine) -> Value {
+    let all = engine.collect_activity(ActivityQuery { statements: true, ..ActivityQuery::SESSIONS }).await;
+    json!({ "sessions": sessions(&all), "statements": totals(&all.activity.statements), "missing": all.activity.missing })
+}
+
+fn sessions(all: &Collection) -> Value {
+    let busy = all.activity.sessions.iter().filter(|session| session.state != "idle");
+    let mut busy = Vec::from_iter(busy.filter_map(|session| Some((session.statement_time?, session))));
+    busy.sort_by_key(|(began, _)| *began);
+    let now = wall_time().as_micros() as i64;
+    let rows = busy.into_iter().take(ROWS_MAX).map(|(began, session)| {
         json!({
-            "process": process,
+            "process": session.process,
             "pid": session.process_id,
             "user": session.user,
+            "application": session.application,
             "state": session.state,
             "statement": session.statement,
-            "age_ms": session.age_ms,
+            "age_ms": (now - began).max(0) / 1000,
+            "blocked_by": all.blockers(session.process_id),
         })
     });
     rows.collect()
 }
 
-/// Returns the statements with the highest total time, summed over all processes, users and databases.
-pub(super) fn statements(reports: &[ProcessActivity]) -> Value {
-    let mut merged = BTreeMap::<&str, wire::StatementTotals>::new();
-    for part in reports.iter().flat_map(|report| &report.statements) {
+/// Sums each statement over all processes, users and databases.
+fn totals(parts: &[StatementTotals]) -> Value {
+    let mut merged = BTreeMap::<&str, StatementTotals>::new();
+    for part in parts {
         let sum = merged.entry(&part.statement).or_default();
         sum.calls += part.calls;
         sum.errors += part.errors;
         sum.retries += part.retries;
         sum.rows += part.rows;
-        sum.total_ms += part.total_ms;
-        sum.max_ms = sum.max_ms.max(part.max_ms);
+        sum.time += part.time;
+        sum.time_max = sum.time_max.max(part.time_max);
+        sum.waits.iter_mut().zip(part.waits).for_each(|(sum, time)| *sum += time);
     }
     let mut merged = Vec::from_iter(merged);
-    merged.sort_by(|(_, a), (_, b)| b.total_ms.total_cmp(&a.total_ms));
+    merged.sort_by_key(|(_, sum)| Reverse(sum.time));
     let rows = merged.into_iter().take(ROWS_MAX).map(|(statement, sum)| {
+        let waits = WaitTimes::NAMES.into_iter().zip(sum.waits.map(|time| time.as_secs_f64() * 1e3));
         json!({
             "statement": statement,
             "calls": sum.calls,
             "errors": sum.errors,
             "retries": sum.retries,
             "rows": sum.rows,
-            "total_ms": sum.total_ms,
-            "max_ms": sum.max_ms,
+            "total_ms": sum.time.as_secs_f64() * 1e3,
+            "max_ms": sum.time_max.as_secs_f64() * 1e3,
+            "waits_ms": BTreeMap::from_iter(waits),
         })
     });
     rows.collect()

@@ -11,10 +11,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use flotilla_client::json as documents;
-use flotilla_proto::internal::{ListRangesRequest, ProcessActivity};
+use flotilla_proto::internal::{ListRangesRequest, ListRangesResponse};
 use flotilla_proto::v1::{self, placement_server::Placement as _};
-use flotilla_types::{PeerStatus, StoreId, milliseconds};
-use futures::future::join_all;
+use flotilla_sql_lite::{Engine, KeyNames};
+use flotilla_types::{Key, PeerStatus, StoreId, milliseconds};
+use futures::future::join;
 use serde_json::{Value, json};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
@@ -23,7 +24,7 @@ use super::cache::Reader;
 use super::health::{Health, NodeCounts};
 use super::history::wall_time;
 use super::peer::not_serving;
-use super::{Console, activity, ranges};
+use super::{Console, activity, ranges, tables};
 use crate::auth::Principal;
 use crate::rpc::{NodeView, messages};
 
@@ -42,7 +43,9 @@ pub(super) fn routes() -> Router<Arc<Console>> {
         .route("/api/whatif", get(what_if))
         .route("/api/transactions", get(transactions))
         .route("/api/statements", get(statements))
+        .route("/api/tables", get(list_tables))
         .route("/api/jobs", get(jobs))
+        .route("/api/backups", get(backups))
         .route("/api/events", get(events))
         .route("/api/settings", get(settings))
 }
@@ -95,7 +98,8 @@ async fn list_ranges(
     uri: Uri,
 ) -> Result<Json, ApiError> {
     let (parameters, is_admin) = (Parameters::of(&uri), principal.is_admin());
-    let prefix = parameters.text("prefix").map(ranges::parse_key).unwrap_or_default();
+    let names = key_names(&console).await;
+    let prefix = parameters.text("prefix").map(|text| ranges::parse_key(text, &names)).unwrap_or_default();
     // A series of longer prefixes would reveal a range's bounds.
     let prefix = if is_admin { prefix } else { prefix.without_row_values() };
     let request = ListRangesRequest {
@@ -104,33 +108,41 @@ async fn list_ranges(
         store_id: parameters.number("node")?,
         problems_only: parameters.text("problems").is_some(),
         offset: parameters.number("offset")?.unwrap_or(0),
+        summarized: Vec::new(),
     };
+    let (mut page, error) = range_page(&console, request).await;
+    if !is_admin {
+        page.iter_mut().for_each(ranges::hide_row_values);
+    }
+    Ok(Json(json!({ "data": page.map(|page| ranges::to_json(&page, &names)), "error": error })))
+}
+
+/// Returns a page from the placement driver, or else one of this node's replicas and the reason.
+async fn range_page(console: &Console, request: ListRangesRequest) -> (Option<ListRangesResponse>, Option<String>) {
     let query = ranges::query(&request);
     let from_driver = async {
         console.sources.check_driver()?;
         console.nodes.list_ranges(request).await
     };
-    let (mut page, error) = match from_driver.await {
+    match from_driver.await {
         Ok(page) => (Some(page), None),
         Err(error) => {
             let local = console.sources.local_ranges().await;
             (local.current().map(|all| ranges::message(&query.page_of(all))), local.error.or(Some(error)))
         }
-    };
-    if !is_admin {
-        page.iter_mut().for_each(ranges::hide_row_values);
     }
-    Ok(Json(json!({ "data": page.as_ref().map(ranges::to_json), "error": error })))
 }
 
 async fn placement(State(console): ConsoleState, Extension(principal): Extension<Principal>) -> Json {
-    Json(console.sources.driver(Reader::Request).await.to_json(|summary| {
-        let mut object = summary.status.as_ref().map_or_else(|| json!({}), documents::placement_status);
+    let (driver, names) = join(console.sources.driver(Reader::Request), key_names(&console)).await;
+    Json(driver.to_json(|summary| {
+        let (status, key_text) = (summary.status.as_ref(), |key: &Key| names.key(key));
+        let mut object = status.map_or_else(|| json!({}), |status| documents::placement_status(status, &key_text));
         let mut hot_ranges = summary.hot_ranges.clone();
         if !principal.is_admin() {
             hot_ranges.iter_mut().for_each(messages::hide_row_values);
         }
-        object["hot_ranges"] = hot_ranges.iter().map(documents::hot_range).collect();
+        object["hot_ranges"] = hot_ranges.iter().map(|range| documents::hot_range(range, &key_text)).collect();
         object
     }))
 }
@@ -148,34 +160,37 @@ async fn what_if(State(console): ConsoleState, uri: Uri, extensions: Extensions)
     })
 }
 
-async fn transactions(State(console): ConsoleState) -> Json {
-    let (reports, missing) = gather_activity(&console).await;
-    let (open, transactions) = activity::transactions(&reports);
-    Json(json!({ "open": open, "transactions": transactions, "missing": missing }))
+async fn transactions(State(console): ConsoleState) -> Result<Json, ApiError> {
+    Ok(Json(activity::transactions(&sql_engine(&console)?).await))
 }
 
-async fn statements(State(console): ConsoleState) -> Json {
-    let (reports, missing) = gather_activity(&console).await;
-    let (sessions, statements) = (activity::sessions(&reports), activity::statements(&reports));
-    Json(json!({ "sessions": sessions, "statements": statements, "missing": missing }))
+async fn statements(State(console): ConsoleState) -> Result<Json, ApiError> {
+    Ok(Json(activity::statements(&sql_engine(&console)?).await))
 }
 
-/// Returns one report per process, and the errors of the nodes that did not respond.
-async fn gather_activity(console: &Console) -> (Vec<ProcessActivity>, Vec<Value>) {
-    let mut others: Vec<_> = console.nodes.members().iter().map(|member| member.node).collect();
-    others.retain(|node| !console.nodes.is_local(*node));
-    let responses = join_all(others.iter().map(|node| console.nodes.activity(*node))).await;
-    let (mut reports, mut missing) = (console.activity.known(), Vec::new());
-    for (node, response) in others.iter().zip(responses) {
-        match response {
-            Ok(response) => reports.extend(response.processes),
-            Err(error) => missing.push(json!({ "node": node.0, "error": error })),
-        }
-    }
-    // Several nodes may hold a report of one gateway. The sort is stable, so a gateway keeps its own, current report.
-    reports.sort_by_key(|report| report.instance);
-    reports.dedup_by_key(|report| report.instance);
-    (reports, missing)
+fn sql_engine(console: &Console) -> Result<Engine, ApiError> {
+    console.context.sql_engine().ok_or_else(|| ApiError(StatusCode::CONFLICT, not_serving(console.context.as_ref())))
+}
+
+async fn key_names(console: &Console) -> KeyNames {
+    let Some(engine) = console.context.sql_engine() else { return KeyNames::default() };
+    engine.key_names().await
+}
+
+/// Returns the tables and keyspaces. If `error` is set, their totals cover only ranges with a replica on this node.
+async fn list_tables(State(console): ConsoleState, uri: Uri) -> Json {
+    let (names, etcd) = join(key_names(&console), console.sources.etcd_keyspaces()).await;
+    let etcd = etcd.last().map_or(&[][..], |(names, _)| names);
+    let objects = tables::objects(&names, etcd, Parameters::of(&uri).text("name").unwrap_or_default());
+    let summarized = objects.iter().map(|object| object.span.clone().into()).collect();
+    let (page, error) = range_page(&console, ListRangesRequest { summarized, ..ListRangesRequest::default() }).await;
+    Json(json!({ "data": page.map(|page| tables::to_json(&objects, &page.summaries)), "error": error }))
+}
+
+async fn backups(State(console): ConsoleState) -> Json {
+    let (schedules, jobs) =
+        join(console.sources.schedules(Reader::Request), console.sources.jobs(Reader::Request)).await;
+    Json(json!({ "schedules": schedules.to_json(Value::clone), "jobs": jobs.to_json(Value::clone) }))
 }
 
 async fn jobs(State(console): ConsoleState) -> Json {

@@ -26,9 +26,9 @@ assets! {
     "text/css; charset=utf-8": "console.css";
     "text/javascript; charset=utf-8":
         "api.js", "chart.js", "components.js", "dom.js", "format.js", "main.js", "topology.js",
-        "pages/charts.js", "pages/events.js", "pages/hot.js", "pages/jobs.js", "pages/login.js", "pages/overview.js",
-        "pages/placement.js", "pages/ranges.js", "pages/settings.js", "pages/statements.js", "pages/transactions.js",
-        "pages/whatif.js";
+        "pages/backups.js", "pages/charts.js", "pages/events.js", "pages/hot.js", "pages/jobs.js", "pages/login.js",
+        "pages/overview.js", "pages/placement.js", "pages/ranges.js", "pages/settings.js", "pages/statements.js",
+        "pages/tables.js", "pages/transactions.js", "pages/whatif.js";
 }
 
 pub(super) fn routes() -> Router {

@@ -79,6 +79,11 @@ impl<T> Cache<T> {
         Known { last: known.last.clone(), error: known.error.clone() }
     }
 
+    /// Lets the next request repeat a failed read.
+    pub(super) fn clear_error(&self) {
+        self.0.lock().error = None;
+    }
+
     pub(super) fn clear(&self) {
         *self.0.lock() = Known { last: None, error: None };
     }

@@ -80,8 +80,7 @@ impl Exchange {
             return Ok(());
         };
         let (since, until) = (sample.time.saturating_sub(OVERLAP_SECONDS), sample.time);
-        let activity = is_gateway.then(|| local.activity.own());
-        self.exchange(collector, ExchangeSamplesRequest { sample: Some(sample), since, until, activity }).await
+        self.exchange(collector, ExchangeSamplesRequest { sample: Some(sample), since, until }).await
     }
 
     /// Copies the history from before this process started, from one more datacenter. A single source would not be

@@ -28,22 +28,20 @@ mod ranges;
 mod sampler;
 mod session;
 mod sources;
+mod tables;
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::middleware::map_response;
-use bytes::Bytes;
 use flotilla_proto::internal::ListRangesRequest;
 use flotilla_proto::internal::console_server::ConsoleServer;
-use flotilla_proto::v1::RangeDescriptor;
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::KeySpan;
 use futures::future::join;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use self::activity::Activity;
 use self::exchange::Exchange;
 use self::history::History;
 use self::peer::{ConsoleService, Nodes};
@@ -57,19 +55,14 @@ pub(crate) struct Console {
     nodes: Nodes,
     sources: Sources,
     history: Arc<History>,
-    activity: Arc<Activity>,
 }
 
 impl Console {
     pub(crate) fn new(context: Arc<dyn NodeContext>, services: SharedServices) -> Arc<Self> {
-        let (history, activity) = (Arc::<History>::default(), Arc::new(Activity::new(Arc::clone(&context))));
-        let nodes = Nodes::new(ConsoleService {
-            context: Arc::clone(&context),
-            history: Arc::clone(&history),
-            activity: Arc::clone(&activity),
-        });
+        let history = Arc::<History>::default();
+        let nodes = Nodes::new(ConsoleService { context: Arc::clone(&context), history: Arc::clone(&history) });
         let sources = Sources::new(Arc::clone(&context), nodes.clone());
-        Arc::new(Self { context, services, nodes, sources, history, activity })
+        Arc::new(Self { context, services, nodes, sources, history })
     }
 
     /// Returns the routes for the HTTP port. The caller must apply [`crate::auth::check_http`] to them.
@@ -83,22 +76,11 @@ impl Console {
         routes.add_service(ConsoleServer::new(self.nodes.local().clone()))
     }
 
-    /// Returns the total size of the ranges that have only keys with `prefix`, as the placement driver knows it.
-    pub(crate) async fn prefix_bytes(&self, prefix: Bytes) -> Result<u64, String> {
-        let span = KeySpan::prefix(Key::new(prefix.clone()));
-        let is_inside = |range: &RangeDescriptor| {
-            span.covers(&KeySpan { start: Key::new(range.start.clone()), end: Key::new(range.end.clone()) })
-        };
-        let (mut request, mut bytes) = (ListRangesRequest { prefix, ..ListRangesRequest::default() }, 0);
-        loop {
-            let page = self.nodes.list_ranges(request.clone()).await?;
-            let inside = page.ranges.iter().filter(|range| range.descriptor.as_ref().is_some_and(is_inside));
-            bytes += inside.filter_map(|range| range.bytes).sum::<u64>();
-            request.offset += page.ranges.len() as u32;
-            if page.ranges.is_empty() || u64::from(request.offset) >= page.matching {
-                return Ok(bytes);
-            }
-        }
+    /// Returns the total size of the ranges that have only keys of `span`, as the placement driver knows it.
+    pub(crate) async fn span_bytes(&self, span: KeySpan) -> Result<u64, String> {
+        let request = ListRangesRequest { summarized: vec![span.into()], ..ListRangesRequest::default() };
+        let summary = self.nodes.list_ranges(request).await?.summaries.pop();
+        summary.map(|summary| summary.own_bytes).ok_or_else(|| "the driver runs an earlier release".to_owned())
     }
 
     /// Samples this process and keeps the last known state up to date, until `stop` is cancelled. Without `metrics`,

@@ -11,7 +11,6 @@ use flotilla_types::NodeId;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::activity::Activity;
 use super::history::History;
 use super::ranges;
 use crate::rpc::{NodeContext, NodeView, locate_driver, messages};
@@ -28,7 +27,6 @@ type RpcResult<T> = Result<Response<T>, Status>;
 pub(super) struct ConsoleService {
     pub(super) context: Arc<dyn NodeContext>,
     pub(super) history: Arc<History>,
-    pub(super) activity: Arc<Activity>,
 }
 
 #[tonic::async_trait]
@@ -37,18 +35,11 @@ impl Console for ConsoleService {
         &self,
         request: Request<wire::ExchangeSamplesRequest>,
     ) -> RpcResult<wire::ExchangeSamplesResponse> {
-        let wire::ExchangeSamplesRequest { sample, since, until, activity } = request.into_inner();
+        let wire::ExchangeSamplesRequest { sample, since, until } = request.into_inner();
         if let Some(sample) = sample {
             self.history.add(&sample);
         }
-        if let Some(activity) = activity {
-            self.activity.record_gateway(activity);
-        }
         Ok(Response::new(wire::ExchangeSamplesResponse { totals: self.history.totals(since..until) }))
-    }
-
-    async fn activity(&self, _: Request<wire::ActivityRequest>) -> RpcResult<wire::ActivityResponse> {
-        Ok(Response::new(wire::ActivityResponse { processes: self.activity.known() }))
     }
 
     async fn driver_summary(&self, _: Request<wire::DriverSummaryRequest>) -> RpcResult<wire::DriverSummaryResponse> {
@@ -108,10 +99,6 @@ impl Nodes {
 
     pub(super) async fn connect(&self, node: NodeId) -> Result<ConsoleClient<Channel>, Status> {
         Ok(ConsoleClient::new(self.local.context.connect(node).await?).max_decoding_message_size(RESPONSE_BYTES_MAX))
-    }
-
-    pub(super) async fn activity(&self, node: NodeId) -> Result<wire::ActivityResponse, String> {
-        with_timeout(async { self.connect(node).await?.activity(wire::ActivityRequest {}).await }).await
     }
 
     pub(super) async fn driver_summary(&self) -> Result<wire::DriverSummaryResponse, String> {

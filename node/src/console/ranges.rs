@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_client::json::descriptor;
+use flotilla_client::json::field::key_span;
 use flotilla_placement::{ListedRange, Problems, RangePage, RangeQuery};
 use flotilla_proto::internal as wire;
 use flotilla_range::raftstore::RangeStatus;
+use flotilla_sql_lite::KeyNames;
 use flotilla_types::{Key, KeySpan, RangeId, StoreId, keys};
 use serde_json::{Value, json};
 
@@ -23,6 +25,7 @@ pub(super) fn query(request: &wire::ListRangesRequest) -> RangeQuery {
         problems_only: request.problems_only,
         offset: request.offset as usize,
         limit: PAGE_SIZE,
+        summarized: request.summarized.iter().map(key_span).collect(),
     }
 }
 
@@ -35,7 +38,19 @@ pub(super) fn message(page: &RangePage) -> wire::ListRangesResponse {
         requests_per_second: range.requests,
         problems: problem_names(range.problems),
     });
-    wire::ListRangesResponse { matching: page.matching as u64, ranges: ranges.collect() }
+    let summaries = page.summaries.iter().map(|summary| wire::SpanSummary {
+        ranges: summary.ranges,
+        ranges_with_problems: summary.ranges_with_problems,
+        own_bytes: summary.own_bytes,
+        shared_bytes: summary.shared_bytes,
+        stores: summary.stores.iter().map(|store| store.0).collect(),
+        leaders: summary.leaders.iter().map(|store| store.0).collect(),
+    });
+    wire::ListRangesResponse {
+        matching: page.matching as u64,
+        ranges: ranges.collect(),
+        summaries: summaries.collect(),
+    }
 }
 
 fn problem_names(Problems { unavailable, under_replicated, over_replicated, violating }: Problems) -> Vec<String> {
@@ -57,9 +72,10 @@ pub(super) fn hide_row_values(page: &mut wire::ListRangesResponse) {
     }
 }
 
-pub(super) fn to_json(page: &wire::ListRangesResponse) -> Value {
+pub(super) fn to_json(page: &wire::ListRangesResponse, names: &KeyNames) -> Value {
     let ranges = page.ranges.iter().map(|range| {
-        let mut object = range.descriptor.as_ref().map_or_else(|| json!({}), descriptor);
+        let mut object =
+            range.descriptor.as_ref().map_or_else(|| json!({}), |it| descriptor(it, &|key| names.key(key)));
         object["leader"] = range.leader.into();
         object["read_leases"] = range.read_lease_holders.clone().into();
         object["bytes"] = range.bytes.into();
@@ -92,12 +108,20 @@ fn describe_local(status: RangeStatus, live: &BTreeSet<StoreId>) -> ListedRange 
     }
 }
 
-/// Parses a key as it is displayed, such as `/sql/\x01`. Text without the name of a keyspace is an application key.
-pub(super) fn parse_key(text: &str) -> Key {
-    let etcd_row = text.strip_prefix("/etcd/").and_then(|body| body.split_once('/'));
-    // Logs show the zero byte after the name as an escape, which the general case below handles.
-    if let Some((name, row)) = etcd_row.filter(|(name, _)| !name.contains('\\')) {
+/// Parses the start of a key as it is displayed. Text without the name of a keyspace is an application key. A SQL table
+/// may be given by its name or its id, and the rest of its key is ignored.
+pub(super) fn parse_key(text: &str, names: &KeyNames) -> Key {
+    if let Some((name, row)) = text.strip_prefix("/etcd/").and_then(|body| body.split_once('/')) {
         return if row == "Max" { keys::etcd_span(name).end } else { keys::etcd(name, &[unescape(row).as_slice()]) };
+    }
+    if let Some(row) = text.strip_prefix("/sql/catalog/") {
+        return Key::new([keys::SQL_CATALOG.as_bytes(), &unescape(row)].concat());
+    }
+    let table = text.strip_prefix("/sql/").and_then(|body| body.split(['@', '/']).next()).unwrap_or_default();
+    let is_named =
+        |(name, span): &(String, KeySpan)| name == table || span.start.to_string() == format!("/sql/{table}");
+    if let Some((_, span)) = names.tables().take_while(|_| !table.is_empty()).find(is_named) {
+        return span.start;
     }
     let mut keyspaces = (1..0x10_u8).map(|byte| Key::new(vec![byte])).chain([keys::user(b"")]);
     let named = keyspaces.find_map(|start| {
@@ -121,15 +145,18 @@ fn unescape(text: &str) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_client::json::field::key_text;
     use flotilla_types::RangeDescriptor;
 
     use super::*;
     use crate::fixture::range_on;
 
+    fn parse_key(text: &str) -> Key {
+        super::parse_key(text, &KeyNames::default())
+    }
+
     #[test]
     fn displayed_keys_can_be_parsed() {
-        for key in [keys::user(b"a\\x41\x00\xff/sql/"), keys::system("jobs"), Key::new(vec![0x08, 0x01])] {
+        for key in [keys::user(b"a\\x41\x00\xff/sql/"), keys::system("jobs"), keys::SQL_CATALOG.next()] {
             assert_eq!(parse_key(&key.to_string()), key);
         }
         assert_eq!(parse_key("\\x04é\\xé\\"), keys::user("\x04é\\xé\\".as_bytes()));
@@ -140,9 +167,8 @@ mod tests {
         let KeySpan { start, end } = keys::etcd_span("k8s");
         let row = keys::etcd("k8s", &[b"data/key//a\0"]);
         for (key, text) in [(start, "/etcd/k8s/"), (row, "/etcd/k8s/data/key//a\\x00"), (end, "/etcd/k8s/Max")] {
-            assert_eq!(key_text(&key), text);
+            assert_eq!(key.to_string(), text);
             assert_eq!(parse_key(text), key);
-            assert_eq!(parse_key(&key.to_string()), key);
         }
     }
 
@@ -168,5 +194,13 @@ mod tests {
         assert_eq!(list(|request| request.problems_only = true), (2, vec![70, 3]));
         assert_eq!(list(|request| request.store_id = Some(2)), (1, vec![9]));
         assert_eq!(list(|request| request.range_id = Some(5)), (1, vec![5]));
+
+        let sized: Vec<_> = shuffled.into_iter().map(|range| ListedRange { size_bytes: Some(10), ..range }).collect();
+        let span = |start: &str, end: &str| KeySpan { start: parse_key(start), end: parse_key(end) }.into();
+        let summarized = vec![span("002", "0095"), span("0095", "0096"), span("2", "3")];
+        let page = query(&wire::ListRangesRequest { summarized, ..Default::default() }).page_of(&sized);
+        let totals =
+            page.summaries.iter().map(|it| (it.ranges, it.ranges_with_problems, it.own_bytes, it.shared_bytes));
+        assert_eq!(Vec::from_iter(totals), [(8, 1, 70, 10), (1, 0, 0, 10), (0, 0, 0, 0)]);
     }
 }

@@ -5,12 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_backup::read_schedules;
 use flotilla_client::json;
 use flotilla_placement::ListedRange;
 use flotilla_proto::internal::DriverSummaryResponse;
-use flotilla_system::SystemError;
 use flotilla_system::events::{self, EventFilter};
 use flotilla_system::settings::{Overrides, SETTINGS};
+use flotilla_system::{SystemError, records};
 use serde_json::Value;
 
 use super::cache::{Cache, Known, Reader};
@@ -34,6 +35,8 @@ pub(super) struct Sources {
     events: Cache<Value>,
     jobs: Cache<Value>,
     settings: Cache<Value>,
+    schedules: Cache<Value>,
+    etcd_keyspaces: Cache<Vec<String>>,
     local_ranges: Cache<Vec<ListedRange>>,
 }
 
@@ -46,6 +49,8 @@ impl Sources {
             events: Cache::new(),
             jobs: Cache::new(),
             settings: Cache::new(),
+            schedules: Cache::new(),
+            etcd_keyspaces: Cache::new(),
             local_ranges: Cache::new(),
         }
     }
@@ -57,7 +62,15 @@ impl Sources {
             interval.tick().await;
             // This list can be large, and reading it needs no quorum.
             self.local_ranges.clear();
-            tokio::join!(self.driver(reader), self.events(reader), self.jobs(reader), self.settings(reader));
+            tokio::join!(
+                self.driver(reader),
+                self.events(reader),
+                self.jobs(reader),
+                self.settings(reader),
+                self.schedules(reader)
+            );
+            // Finding the keyspaces reads several ranges, so only a request does that, also after a failure.
+            self.etcd_keyspaces.clear_error();
         }
     }
 
@@ -109,10 +122,28 @@ impl Sources {
         self.settings.get(reader, read).await
     }
 
+    pub(super) async fn schedules(&self, reader: Reader) -> Known<Value> {
+        let read = self.read(|system, deadline| async move {
+            let (schedules, now) = (read_schedules(&system.router, deadline).await?, records::now(&system.router));
+            let schedules = schedules.into_iter().map(|(name, schedule)| messages::schedule(name, schedule, now));
+            Ok(schedules.map(|schedule| json::backup_schedule(&schedule)).collect())
+        });
+        self.schedules.get(reader, read).await
+    }
+
+    /// Returns the names of the etcd keyspaces.
+    pub(super) async fn etcd_keyspaces(&self) -> Known<Vec<String>> {
+        let read = self.read(|system, deadline| async move {
+            let keyspaces = flotilla_etcd::admin::list(&system.router, deadline).await?;
+            Ok(keyspaces.iter().map(|keyspace| keyspace.name.to_string()).collect())
+        });
+        self.etcd_keyspaces.get(Reader::Request, read).await
+    }
+
     /// Runs a read of the system range, and passes it a deadline.
-    async fn read<F>(&self, read: impl FnOnce(System, Duration) -> F) -> Result<Value, String>
+    async fn read<T, F>(&self, read: impl FnOnce(System, Duration) -> F) -> Result<T, String>
     where
-        F: Future<Output = Result<Value, SystemError>>,
+        F: Future<Output = Result<T, SystemError>>,
     {
         let system = self.context.system().ok_or_else(|| not_serving(self.context.as_ref()))?;
         let deadline = system.router.clock().mono() + TIMEOUT;

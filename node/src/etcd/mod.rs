@@ -135,7 +135,7 @@ impl EtcdPort {
         let follow = async {
             loop {
                 tokio::time::sleep(SIZE_INTERVAL).await;
-                if let Ok(bytes) = console.prefix_bytes(self.keyspace.span().start.into_bytes()).await {
+                if let Ok(bytes) = console.span_bytes(self.keyspace.span()).await {
                     self.size_bytes.store(i64::try_from(bytes).unwrap_or(i64::MAX), Ordering::Relaxed);
                 }
             }

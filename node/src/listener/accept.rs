@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use flotilla_client::progress::limit_unsent_bytes;
 use flotilla_security::rustls;
 use flotilla_security::tls::{ALPN_RAFT, Port};
+use flotilla_types::RateLimit;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::runtime::Handle;
@@ -25,7 +26,6 @@ use super::rejections::{LOG_INTERVAL, Reason, Rejections};
 use super::slots::{Slot, Slots};
 use super::stream::Stream;
 use super::tls::{Established, Failed, Tls};
-use crate::rate_limit::RateLimit;
 
 /// Maximum number of unauthenticated connections on a TLS port. It bounds their memory, and the queue of handshakes.
 const UNAUTHENTICATED_MAX: usize = 512;

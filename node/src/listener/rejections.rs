@@ -5,10 +5,9 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use flotilla_types::RateLimit;
 use metrics::Counter;
 use parking_lot::Mutex;
-
-use crate::rate_limit::RateLimit;
 
 /// Minimum interval between two log lines about the same problem on a port.
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -20,7 +20,7 @@ use tower::ServiceExt as _;
 
 use super::raft::server;
 use super::service::PeerService;
-use super::{Peers, connection, handshake, relay};
+use super::{Peers, activity, connection, handshake, relay};
 use crate::listener::{Connection, Listener, http2};
 
 const PINGS: http2::Pings = http2::Pings { interval: Duration::from_secs(10), timeout: Duration::from_secs(3) };
@@ -41,7 +41,8 @@ pub fn serve(peers: &Arc<Peers>, listener: Listener, forwarded: Routes, stop: Ca
         .max_encoding_message_size(bytes_max);
     let directory = Arc::clone(&peers.directory);
     let check_caller = move |request| handshake::check_caller(request, &directory);
-    let (local, relaying) = (forwarded.add_service(service).prepare(), Arc::clone(peers));
+    let (local, relaying) =
+        (forwarded.add_service(service).add_service(activity::service(peers)).prepare(), Arc::clone(peers));
     let dispatch = tower::service_fn(move |request: Request<Body>| match relay::destination(&request) {
         Some(to) => Either::Left(relay::forward(Arc::clone(&relaying), to, request).map(Ok).boxed()),
         None => Either::Right(local.clone().oneshot(request)),

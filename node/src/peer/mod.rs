@@ -18,6 +18,7 @@
 //! - A store that was removed from the cluster is no longer dialled, and its connections and RPCs are rejected.
 //! - The traffic between two idle nodes depends only on store liveness, and not on the number of ranges.
 
+mod activity;
 mod class;
 mod connection;
 pub(crate) mod convert;
@@ -33,6 +34,7 @@ mod outbox;
 mod raft;
 mod reachability;
 mod relay;
+mod reverse;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod samples;
 mod service;
@@ -68,6 +70,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use self::activity::Reports;
 use self::class::ConnectionClass;
 use self::directory::Directory;
 use self::failures::Failures;
@@ -135,6 +138,7 @@ pub struct Peers {
     unknown_caller: watch::Sender<(StoreId, String)>,
     rejections: RejectionLog,
     signals: Signals,
+    reports: Reports,
     failures: Failures,
     /// On a gateway, when it last sent a request that takes locks, in nanoseconds of the monotonic clock.
     last_request_ns: AtomicU64,
@@ -188,6 +192,7 @@ impl Peers {
             unknown_caller: watch::Sender::default(),
             rejections: RejectionLog::default(),
             signals: Signals::default(),
+            reports: Reports::default(),
             failures: Failures::default(),
             last_request_ns: AtomicU64::new(0),
             root_lookup: Mutex::default(),
@@ -467,7 +472,7 @@ impl Peers {
         self.local_node.get()
     }
 
-    fn store(&self) -> Option<StoreHandle> {
+    pub(crate) fn store(&self) -> Option<StoreHandle> {
         self.store.get().cloned()
     }
 

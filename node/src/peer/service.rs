@@ -45,7 +45,7 @@ impl PeerService {
 }
 
 /// Waits for the first message of a stream, which carries the handshake.
-async fn first_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
+pub(super) async fn first_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let first = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the caller's handshake"))??;
     first.ok_or_else(|| Status::invalid_argument("the stream ended before the handshake"))

@@ -8,7 +8,6 @@
 //! gateway, so the receiver opens the stream: every process subscribes to the signals for its instance at every node,
 //! on its heartbeat connection. A signal therefore opens no connection, and an idle subscription sends nothing.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -17,16 +16,15 @@ use flotilla_proto::internal::{self as wire, SessionSignal, SignalOutcome, peer_
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::Peers;
+use super::reverse::{QUEUE_MAX, ReverseClient};
 use crate::store::Identity;
 
-/// Maximum number of signals that are queued for one subscriber, and of those that wait for its response.
-const QUEUE_MAX: usize = 256;
 /// Time for which a node waits for a subscriber's response.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a gateway waits for a node, which includes that node's own wait.
@@ -67,7 +65,7 @@ impl SqlInstance {
 }
 
 type Handler = Box<dyn Fn(SessionSignal) -> SignalOutcome + Send + Sync>;
-type Delivery = (SessionSignal, oneshot::Sender<SignalOutcome>);
+type Subscriber = ReverseClient<SessionSignal, wire::SignalSubscription>;
 
 /// The two ends of a process's subscriptions.
 #[derive(Default)]
@@ -75,7 +73,7 @@ pub(super) struct Signals {
     /// Signals a session of this process.
     handler: OnceLock<Handler>,
     /// The processes that have subscribed at this node.
-    subscribers: Mutex<Vec<(SqlInstance, mpsc::Sender<Delivery>)>>,
+    subscribers: Mutex<Vec<(SqlInstance, Subscriber)>>,
 }
 
 impl Peers {
@@ -162,11 +160,11 @@ impl Signals {
         instance: u32,
         messages: Streaming<wire::SignalSubscription>,
     ) -> impl Stream<Item = Result<SessionSignal, Status>> + use<> {
-        let (sender, queue) = mpsc::channel(QUEUE_MAX);
+        let (subscriber, signals) = Subscriber::new(messages);
         let mut subscribers = self.subscribers.lock();
-        subscribers.retain(|(_, sender)| !sender.is_closed());
-        subscribers.push((SqlInstance(instance), sender));
-        stream::unfold(Subscription { queue, messages, unanswered: VecDeque::new() }, Subscription::next)
+        subscribers.retain(|(_, subscriber)| subscriber.is_open());
+        subscribers.push((SqlInstance(instance), subscriber));
+        signals
     }
 
     async fn send_to_subscribers(&self, signal: &SessionSignal) -> Result<SignalOutcome, Status> {
@@ -175,58 +173,18 @@ impl Signals {
             .subscribers
             .lock()
             .iter()
-            .filter(|(subscriber, sender)| *subscriber == instance && !sender.is_closed())
-            .map(|(_, sender)| deliver(sender.clone(), signal.clone()))
+            .filter(|(number, subscriber)| *number == instance && subscriber.is_open())
+            .map(|(_, subscriber)| subscriber.clone().call(signal.clone(), DELIVERY_TIMEOUT))
             .collect();
         let mut result = Ok(SignalOutcome::NotFound);
         while let Some(delivery) = deliveries.next().await {
-            match delivery {
-                Ok(SignalOutcome::NotFound) => {}
-                Ok(outcome) => return Ok(outcome),
-                Err(status) => result = Err(status),
+            match delivery.map(|response| response.outcome()) {
+                Some(SignalOutcome::NotFound) => {}
+                Some(outcome) => return Ok(outcome),
+                None => result = Err(Status::deadline_exceeded("the session's node or gateway did not respond")),
             }
         }
         result
-    }
-}
-
-async fn deliver(subscriber: mpsc::Sender<Delivery>, signal: SessionSignal) -> Result<SignalOutcome, Status> {
-    let (reply, outcome) = oneshot::channel();
-    let delivery = async {
-        subscriber.send((signal, reply)).await.ok()?;
-        outcome.await.ok()
-    };
-    let outcome = tokio::time::timeout(DELIVERY_TIMEOUT, delivery).await.ok().flatten();
-    outcome.ok_or_else(|| Status::deadline_exceeded("the session's node or gateway did not respond"))
-}
-
-/// A node's end of one subscription.
-struct Subscription {
-    queue: mpsc::Receiver<Delivery>,
-    messages: Streaming<wire::SignalSubscription>,
-    /// The senders of the signals in flight, oldest first.
-    unanswered: VecDeque<oneshot::Sender<SignalOutcome>>,
-}
-
-impl Subscription {
-    /// Returns the next signal to send, and meanwhile passes on the subscriber's responses.
-    async fn next(mut self) -> Option<(Result<SessionSignal, Status>, Self)> {
-        loop {
-            tokio::select! {
-                Some((signal, reply)) = self.queue.recv(), if self.unanswered.len() < QUEUE_MAX => {
-                    // A signal whose sender has stopped waiting would cancel a later statement.
-                    if !reply.is_closed() {
-                        self.unanswered.push_back(reply);
-                        return Some((Ok(signal), self));
-                    }
-                }
-                message = self.messages.message() => {
-                    let outcome = message.ok()??.outcome();
-                    // The sender may have timed out.
-                    let _ = self.unanswered.pop_front()?.send(outcome);
-                }
-            }
-        }
     }
 }
 

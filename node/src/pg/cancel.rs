@@ -1,4 +1,4 @@
-//! Cancel requests, and the signals that this process exchanges with other nodes and gateways.
+//! Cancel requests.
 //!
 //! A cancel request is not authenticated, and its secret key has only 32 bits. As in CockroachDB, a semaphore limits
 //! the requests in progress, and one that matches no session keeps its permit for another second. That bounds both the
@@ -8,14 +8,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::internal::session_signal::{Cause, Function};
-use flotilla_proto::internal::{self as wire, SessionSignal};
-use flotilla_sql_lite::{Engine, RemoteSessions, Signal, SignalOutcome, SqlError, SqlState};
-use futures::future::BoxFuture;
+use flotilla_sql_lite::{Engine, Signal, SignalOutcome};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::auth::audit;
-use crate::peer::Peers;
 
 /// Maximum number of cancel requests in progress, and so of failed ones per [`FAILURE_PENALTY`].
 const REQUESTS_MAX: usize = 256;
@@ -64,49 +60,6 @@ impl CancelLimiter {
             drop(permit);
         });
         result.await.ok()
-    }
-}
-
-/// Lets `engine` signal the sessions of other processes, and lets those signal its sessions.
-pub(super) fn exchange_signals(engine: &Engine, peers: &Arc<Peers>) {
-    engine.set_remote_sessions(PeerSessions(Arc::clone(peers)));
-    let engine = engine.clone();
-    peers.set_signal_handler(move |SessionSignal { process_id, cause }| {
-        let signal = match cause {
-            Some(Cause::Secret(secret)) => Signal::CancelRequest { secret },
-            Some(Cause::Function(Function { terminate, user, is_admin })) => {
-                Signal::Function { terminate, user, is_admin }
-            }
-            None => return wire::SignalOutcome::Denied,
-        };
-        match engine.signal_local(process_id, &signal) {
-            SignalOutcome::Delivered => wire::SignalOutcome::Delivered,
-            SignalOutcome::NotFound => wire::SignalOutcome::NotFound,
-            SignalOutcome::Denied => wire::SignalOutcome::Denied,
-        }
-    });
-}
-
-struct PeerSessions(Arc<Peers>);
-
-impl RemoteSessions for PeerSessions {
-    fn signal(&self, process_id: i32, signal: Signal) -> BoxFuture<'_, Result<SignalOutcome, SqlError>> {
-        let cause = Some(match signal {
-            Signal::CancelRequest { secret } => Cause::Secret(secret),
-            Signal::Function { terminate, user, is_admin } => Cause::Function(Function { terminate, user, is_admin }),
-        });
-        let failed = move |reason: &str| {
-            SqlError::new(SqlState::SYSTEM_ERROR, format!("could not signal process {process_id}: {reason}"))
-        };
-        Box::pin(async move {
-            match self.0.signal_remote_session(&SessionSignal { process_id, cause }).await {
-                Ok(wire::SignalOutcome::Delivered) => Ok(SignalOutcome::Delivered),
-                Ok(wire::SignalOutcome::NotFound) => Ok(SignalOutcome::NotFound),
-                Ok(wire::SignalOutcome::Denied) => Ok(SignalOutcome::Denied),
-                Ok(wire::SignalOutcome::Unspecified) => Err(failed("its node or gateway reported an unknown outcome")),
-                Err(status) => Err(failed(status.message())),
-            }
-        })
     }
 }
 

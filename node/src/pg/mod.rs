@@ -23,6 +23,7 @@ mod frontend;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod input;
+pub(crate) mod remote;
 mod scram;
 mod spill;
 mod startup;
@@ -169,7 +170,7 @@ impl Server {
         if let Some(plan) = plan {
             engine.set_applied_plan(plan);
         }
-        cancel::exchange_signals(&engine, peers);
+        remote::connect(&engine, peers);
         peers.set_scan_threads(ScanThreads::new(engine.scan_processor()));
         let instance = peers.sql_instance().expect("the peer layer is attached");
         assert!(self.engine.set((engine.clone(), instance)).is_ok(), "the SQL engine was started twice");

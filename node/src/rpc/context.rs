@@ -9,7 +9,7 @@ use flotilla_etcd::Etcd;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
 use flotilla_range::raftstore::RangeStatus;
-use flotilla_sql_lite::Engine;
+use flotilla_sql_lite::{ActivityQuery, ClusterActivity, Engine};
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_system::versions::Versions;
@@ -48,6 +48,8 @@ pub trait NodeContext: Send + Sync + 'static {
     fn coordinator(&self) -> Option<Coordinator>;
     /// Returns the SQL engine, or `None` if the store is not open yet. It exists whether or not there is a SQL port.
     fn sql_engine(&self) -> Option<Engine>;
+    /// Returns the activity of this process alone, which is empty if the store is not open yet.
+    fn own_activity(&self, query: ActivityQuery) -> BoxFuture<'static, ClusterActivity>;
     /// Returns the access to etcd keyspaces, or `None` if the store is not open yet. It needs no etcd port.
     fn etcd(&self) -> Option<Etcd>;
     /// Returns the access to backups, or `None` on a gateway or if the store is not open yet.

@@ -11,15 +11,13 @@ use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
 use flotilla_kv::{Router, SharedSpan, Trace, in_span};
-use flotilla_types::{RequestId, TraceParent, TxnId};
+use flotilla_types::{RateLimit, RequestId, TraceParent, TxnId};
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic_types::StatusExt as _;
 use tracing::field::{Empty, debug, display};
 use tracing::{Level, Span};
-
-use crate::rate_limit::RateLimit;
 
 /// The slow-request log has at most `LINES_MAX` lines per `WINDOW`. During an outage, every request is slow.
 const LINES_MAX: u32 = 10;

@@ -12,7 +12,7 @@ use flotilla_etcd::Etcd;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
 use flotilla_range::raftstore::RangeStatus;
-use flotilla_sql_lite::Engine;
+use flotilla_sql_lite::{ActivityQuery, ClusterActivity, Engine};
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_system::versions::Versions;
@@ -29,6 +29,7 @@ use crate::backup::NodeBackups;
 use crate::clock::NodeClock;
 use crate::cluster::{Cluster, InitHandler, InitRejected, Recovery};
 use crate::listener::CertificateStatus;
+use crate::pg::remote::own_activity;
 use crate::rpc::{ConfigSummary, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::StoreHandle;
 use crate::system::{CatalogCache, NodeLifecycle, System};
@@ -212,6 +213,14 @@ impl NodeContext for NodeState {
 
     fn sql_engine(&self) -> Option<Engine> {
         self.components.load().as_ref().map(|components| components.sql.clone())
+    }
+
+    fn own_activity(&self, query: ActivityQuery) -> BoxFuture<'static, ClusterActivity> {
+        let components = self.components.load_full();
+        Box::pin(async move {
+            let Some(components) = components else { return ClusterActivity::default() };
+            own_activity(&components.sql, &components.cluster.peers, query).await
+        })
     }
 
     fn etcd(&self) -> Option<Etcd> {

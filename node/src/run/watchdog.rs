@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use flotilla_types::RateLimit;
 use procfs::process::Process;
 
 use super::context::NodeState;
-use crate::rate_limit::RateLimit;
 use crate::rpc::{Buffers, NodeContext as _};
 
 /// Consumers below this size are never cancelled, unless it exceeds the limit divided by `SMALL_CONSUMER_DIVISOR`.

@@ -14,8 +14,8 @@ use flotilla_range::raftstore::RangeStatus;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_types::{
-    CheckId, Command, GcTtls, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, RangeSettings, ReplicaId, ReportCursor, StallCause, StoreHealth, StoreId, Timestamp,
+    CheckId, Command, GcTtls, LockWait, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId,
+    RangeReply, RangeRequest, RangeSettings, ReplicaId, ReportCursor, StallCause, StoreHealth, StoreId, Timestamp,
 };
 use futures::FutureExt as _;
 use metrics::Counter;
@@ -350,6 +350,12 @@ impl StoreHandle {
     pub async fn counts(&self) -> (u64, u64) {
         let counts = self.query_shards(STATUS_ATTEMPTS, Query::Counts).await.unwrap_or_default();
         counts.into_iter().fold((0, 0), |sum, (replicas, leaders)| (sum.0 + replicas, sum.1 + leaders))
+    }
+
+    /// Returns the lock waits at the store's leaders, up to `limit` for each shard. The result is `None` if the store
+    /// has stopped or too many queries are queued.
+    pub(crate) async fn lock_waits(&self, limit: usize) -> Option<Vec<LockWait>> {
+        self.query_shards(STATUS_ATTEMPTS, |sender| Query::LockWaits(limit, sender)).await.map(|waits| waits.concat())
     }
 
     /// Waits for this store's hash of `range` for a consistency check. Returns `None` if the hash is not ready by

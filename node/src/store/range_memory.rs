@@ -242,7 +242,7 @@ mod tests {
     fn result_is_charged_until_its_value_is_dropped() {
         let (memory, key, value) =
             (RangeMemory::new(MemoryTotal::default(), 0, 0), keys::user(b"k"), Bytes::from(vec![7; VALUE_BYTES]));
-        let charge = |owner, reply| memory.charge_result(owner, RangeReply { timestamp: Timestamp::ZERO, reply });
+        let charge = |owner, reply| memory.charge_result(owner, RangeReply::new(Timestamp::ZERO, reply));
         let row = || Row { key: key.clone(), value: value.clone(), timestamp: Timestamp::ZERO };
         let transacted =
             || Reply::Write(WriteResult::ConditionalTxn { succeeded: None, rows: Some(vec![Some(row())]) });
@@ -279,8 +279,7 @@ mod tests {
         let _held =
             total.child("other", 64 << 20).share(&Consumer::user("alice", false)).try_reserve(48 << 20).unwrap();
         let memory = RangeMemory::new(total, 0, 0);
-        let charge =
-            |op, reply| memory.charge_result(owner("alice", op), RangeReply { timestamp: Timestamp::ZERO, reply });
+        let charge = |op, reply| memory.charge_result(owner("alice", op), RangeReply::new(Timestamp::ZERO, reply));
         let row = Some(Row { key: key.clone(), value: Bytes::from(vec![7; VALUE_BYTES]), timestamp: Timestamp::ZERO });
         let read = |locked| {
             charge(ConditionalOp::Get(key.clone()), Reply::Txn { result: TxnOpResult::Row(row.clone()), locked })

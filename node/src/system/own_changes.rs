@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use flotilla_types::RateLimit;
 use parking_lot::Mutex;
-
-use crate::rate_limit::RateLimit;
 
 const CHANGES_PER_WINDOW: u32 = 10;
 /// Maximum number of users whose changes are counted. It exceeds the number of users that can exist at a time.

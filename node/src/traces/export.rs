@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_security::rustls;
+use flotilla_types::RateLimit;
 use metrics::Counter;
 use opentelemetry::Context;
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
@@ -28,7 +29,6 @@ use parking_lot::Mutex;
 use url::Url;
 
 use super::TraceError;
-use crate::rate_limit::RateLimit;
 
 /// Shared by the whole process, as the log is.
 static FAILURE_LOG: Mutex<RateLimit> = Mutex::new(RateLimit::new(1, Duration::from_secs(60)));

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use flotilla_kv::{ChildKind, SharedSpan, Span, Tracer};
-use flotilla_types::{Contact, NodeId, TraceContext, TraceParent};
+use flotilla_types::{Contact, NodeId, RateLimit, TraceContext, TraceParent};
 use metrics::Counter;
 use opentelemetry::trace::{
     Span as _, SpanBuilder, SpanContext, SpanId, SpanKind, Status, TraceContextExt as _, TraceFlags, TraceId,
@@ -35,7 +35,6 @@ use thiserror::Error;
 use url::Url;
 
 use self::export::ExportQueue;
-use crate::rate_limit::RateLimit;
 
 /// Maximum number of descendants that the span of a request has in one process. Without a limit, one SQL statement
 /// could record millions of attempts.

@@ -120,7 +120,8 @@ async fn roles_permit_exactly_their_rpcs() {
 
     let status = "Admin/Protections Admin/Ranges Nodes/CanStop Nodes/Remaining Placement/HotRanges Placement/Policies \
                   Placement/Status Placement/WhatIf System/Events System/GetJob System/Jobs System/Settings \
-                  System/SettingsHistory System/VersionStatus Backups/Schedules EtcdKeyspaces/List";
+                  System/SettingsHistory System/VersionStatus Backups/Schedules EtcdKeyspaces/List \
+                  Admin/DescribeKeys";
     let for_monitor: BTreeSet<_> = status.split(' ').chain(FOR_ANY_USER).map(str::to_owned).collect();
     assert_eq!(permitted(&cluster, "watcher").await, for_monitor);
     assert_eq!(permitted(&cluster, "metrics").await, for_monitor);

@@ -106,8 +106,9 @@ async fn gateways_shield_a_secure_node_from_connections_crashes_and_bad_clocks()
 
 async fn clients_cause_no_connections_to_the_node(gateway: &Gateway, root: &Options, peer_port: &Proxy) {
     const CLIENTS: usize = 20;
-    let three_are_open = async || (peer_port.open.load(Ordering::Relaxed) == 3).then_some(());
-    eventually("three connections to the node", three_are_open).await;
+    // One for each class of traffic, and one for the reports of activity.
+    let four_are_open = async || (peer_port.open.load(Ordering::Relaxed) == 4).then_some(());
+    eventually("four connections to the node", four_are_open).await;
     let (before, mut clients) = (peer_port.accepted(), Vec::new());
     for number in 0..CLIENTS {
         let client = connect(&[gateway.client_address()], root.clone()).await;
@@ -117,7 +118,7 @@ async fn clients_cause_no_connections_to_the_node(gateway: &Gateway, root: &Opti
         client.hot_ranges(1).await.unwrap();
         clients.push(client);
     }
-    eventually("three connections to the node", three_are_open).await;
+    eventually("four connections to the node", four_are_open).await;
     // A stall of the machine may have caused a reconnection.
     let opened = peer_port.accepted() - before;
     assert!(opened < CLIENTS / 2, "{CLIENTS} clients caused {opened} connections to the node");

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flotilla_node::config::GatewayConfig;
 use flotilla_system::jobs::RunnerConfig;
+use flotilla_types::{Key, KeySpan};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -44,7 +45,7 @@ impl Session {
         Ok(self.client.query_one(&format!("SELECT {function}($1)"), &[&process_id]).await?.get(0))
     }
 
-    /// Returns whether the session with `process_id`, which is on the same node or gateway, runs a statement.
+    /// Returns whether the session with `process_id` runs a statement.
     async fn sees_active(&self, process_id: i32) -> bool {
         let sql = "SELECT FROM pg_stat_activity WHERE pid = $1 AND state = 'active'";
         !self.client.query(sql, &[&process_id]).await.unwrap().is_empty()
@@ -103,6 +104,7 @@ async fn sql_works_across_nodes_and_gateways() {
     signals_reach_every_process(&certs, [node_address, root.address, impatient_address]).await;
 
     let admin = certs.client(&first.node, "root").await;
+    lock_waits_are_seen_everywhere(&certs, &admin, [node_address, root.address, impatient_address]).await;
     let drain = async {
         eventually("the drain to start", async || admin.drain_node(2, true).await.ok()).await;
     };
@@ -178,6 +180,32 @@ async fn signals_reach_every_process(certs: &Certs, addresses: [SocketAddr; 3]) 
         target.assert_terminated().await;
         assert!(!root.call("pg_terminate_backend", process_id).await.unwrap());
     }
+}
+
+async fn lock_waits_are_seen_everywhere(certs: &Certs, admin: &flotilla_client::Client, addresses: [SocketAddr; 3]) {
+    let open = async |at: usize, user| Session::open(certs, addresses[at], user).await;
+    let (holder, waiter) = (open(1, "ann").await, open(2, "root").await);
+    holder.run("SET application_name = 'web'; BEGIN; SELECT FROM t WHERE id = 7 FOR UPDATE").await;
+    let observe = async {
+        for at in 0..3 {
+            let (observer, sql) =
+                (open(at, "root").await, "SELECT pg_blocking_pids(pid) FROM pg_locks WHERE NOT granted");
+            let waits = async || Some(observer.client.query(sql, &[]).await.unwrap()).filter(|rows| !rows.is_empty());
+            let blockers = eventually("the wait", waits).await.into_iter().map(|row| row.get::<_, Vec<i32>>(0));
+            assert_eq!(Vec::from_iter(blockers), [[holder.process_id]]);
+        }
+        let listed = admin.cluster_transactions(0).await.unwrap();
+        let wait = &listed.waits[0];
+        let blocker = listed.transactions.iter().find(|open| open.txn_id == wait.holder).unwrap();
+        let session = blocker.session.as_ref().unwrap();
+        assert_eq!((&*blocker.user, session.pid, &*session.application), ("ann", holder.process_id, "web"));
+        assert!(blocker.process.starts_with("gateway ") && session.statement.ends_with("FOR UPDATE"), "{blocker:?}");
+        let described = admin.describe_keys(&[Key::new(wait.key.clone())], &[KeySpan::ALL]).await.unwrap();
+        assert_eq!(described.keys, ["/sql/flotilla.public.t@t_pkey/7"]);
+        assert_eq!(described.spans[0].objects, ["flotilla.public.t"]);
+        holder.run("ROLLBACK").await;
+    };
+    tokio::join!(waiter.run("SELECT FROM t WHERE id = 7 FOR UPDATE"), observe);
 }
 
 /// Sends a cancel request, and waits until the server has handled it.

@@ -46,7 +46,8 @@ pub(super) type Amounts = [f64; 2];
 /// The planned load of all stores that take their share.
 pub(super) struct Loads {
     shares: [Shares; 2],
-    ranges: f64,
+    /// The mean load that a leader has.
+    means: Amounts,
     /// The differences, in requests and bytes per second, below which a transfer is not worthwhile.
     minimums: Amounts,
 }
@@ -56,7 +57,10 @@ impl Loads {
         let (view, minimums) = (cx.view, [cx.settings.request_surplus_min(), 1e6]);
         let requests = Shares::new(view, |store| Some(view.tallies.get(store.id).planned.requests()));
         let bytes = Shares::new(view, |store| Some(view.tallies.get(store.id).planned.outgoing_bytes()));
-        Self { shares: [requests, bytes], ranges: view.range_count().max(1) as f64, minimums }
+        let leased: i64 = requests.stores().map(|store| view.tallies.get(store).planned.leased_reads).sum();
+        let means =
+            [requests.total() - leased as f64, bytes.total()].map(|total| total / view.range_count().max(1) as f64);
+        Self { shares: [requests, bytes], means, minimums }
     }
 
     /// Returns the band above which a store or datacenter is overloaded.
@@ -85,8 +89,8 @@ impl Loads {
     }
 
     /// Returns the mean load of a range.
-    pub(super) fn mean(&self, metric: Metric) -> f64 {
-        self.shares(metric).total() / self.ranges
+    pub(super) const fn mean(&self, metric: Metric) -> f64 {
+        self.means[metric as usize]
     }
 
     pub(super) fn level(&self, metric: Metric, scope: Scope) -> Level {

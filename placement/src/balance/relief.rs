@@ -54,7 +54,9 @@ impl Relief<'_> {
     /// Returns the store's movable ranges that carry a fair part of its load, busiest first.
     fn busy_ranges(&self) -> Vec<Slot> {
         let (cx, tally) = (self.cx, self.cx.view.tallies.get(self.from));
-        let on_store = self.loads.level(self.metric, Scope::Store(self.from)).value / tally.leaders(None).max(1.0);
+        let fixed = if self.metric == Metric::Requests { tally.planned.leased_reads as f64 } else { 0.0 };
+        let on_store =
+            (self.loads.level(self.metric, Scope::Store(self.from)).value - fixed) / tally.leaders(None).max(1.0);
         // A range that the count balancer considers negligible would simply be moved back by it.
         let mean = on_store.max(self.loads.mean(self.metric));
         let ranges = cx.view.sample(&tally.led, None, stable_hash(cx.seed, self.from.0)).take(RANGES_EXAMINED);

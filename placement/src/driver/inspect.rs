@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_types::{Locality, SplitAdvice, StoreId};
+use flotilla_types::{Locality, RangeLoad, SplitAdvice, StoreId};
 
 use crate::view::{MainGateways, PolicyId, Range, Slot, View};
 use crate::{
@@ -95,15 +95,15 @@ pub(super) fn region_round_trips(
 }
 
 pub(super) fn hot_ranges(view: &View, limit: usize) -> Vec<HotRange> {
-    let is_hot = |range: &&Range| range.load.requests > 0.0 || range.details().split.is_some();
+    let is_hot = |range: &&Range| range.requests() > 0.0 || range.details().split.is_some();
     let mut ranges: Vec<_> = view.ranges().map(|(_, range)| range).filter(is_hot).collect();
-    ranges.sort_by(|a, b| b.load.requests.total_cmp(&a.load.requests));
+    ranges.sort_by(|a, b| b.requests().total_cmp(&a.requests()));
     let describe = |range: &Range| HotRange {
         range: range.descriptor.range,
         span: range.descriptor.span.clone(),
         leader: view.live_leader(range),
         size_bytes: range.size_bytes,
-        load: range.load,
+        load: RangeLoad { requests: range.requests(), ..range.load },
         split: range.details().split.clone(),
     };
     ranges.into_iter().take(limit).map(describe).collect()
@@ -116,7 +116,7 @@ pub(super) fn list_ranges(view: &View, problems: impl Fn(Slot) -> Problems, quer
         leader: view.live_leader(range),
         holders: range.details().holders.clone(),
         size_bytes: Some(range.size_bytes),
-        requests: Some(range.load.requests),
+        requests: Some(range.requests()),
         problems,
     })
 }

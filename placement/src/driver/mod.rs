@@ -56,6 +56,8 @@ pub struct Driver {
     unhealthy: BTreeMap<StoreId, Vec<(RangeId, ReplicaId)>>,
     /// The ranges that each store last reported as stalled.
     stalled: BTreeMap<StoreId, Vec<RangeId>>,
+    /// The ranges for which each store last reported leased reads.
+    leased: BTreeMap<StoreId, Vec<RangeId>>,
     /// Whether every store has been polled and the addressing records have been read, successfully or not. Operators
     /// that started earlier could exceed the budgets, because a predecessor's snapshots would be unknown.
     is_active: bool,
@@ -86,6 +88,7 @@ impl Driver {
             settings: None,
             unhealthy: BTreeMap::new(),
             stalled: BTreeMap::new(),
+            leased: BTreeMap::new(),
             is_active: false,
             is_settled: false,
             last_round: now,
@@ -267,6 +270,16 @@ impl Driver {
             self.mark_unhealthy(&ranges);
         }
         self.replace_stalls(report.store, report.changes.stalls);
+        let previous = self.leased.insert(report.store, report.changes.leased_reads.iter().map(|it| it.0).collect());
+        let ended = previous.into_iter().flatten().map(|range| (range, 0));
+        for (id, rate) in BTreeMap::from_iter(ended.chain(report.changes.leased_reads)) {
+            let Some(slot) = self.view.slot(id) else { continue };
+            let known = self.view.range(slot).details().leased_reads.iter().find(|(store, _)| *store == report.store);
+            // Every update makes the driver check the range again.
+            if known.map_or(rate > 0, |(_, known)| known.abs_diff(rate) > known / 8) {
+                self.view.update(slot, |range| range.set_leased_reads(report.store, rate, busy_requests, now));
+            }
+        }
     }
 
     /// Replaces what `store` has reported about stalled ranges.

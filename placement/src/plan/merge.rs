@@ -165,7 +165,7 @@ pub(crate) fn plan_merge(cx: &Context<'_>, scatter: &Scatter, pair: Pair) -> Opt
 pub(crate) fn should_merge(view: &View, settings: &Settings, now: Duration, left: &Range, right: &Range) -> bool {
     let is_cold = |range: &Range| {
         range.quiet_since.is_some_and(|since| now - since >= settings.merge_delay)
-            && range.load.requests < settings.busy_requests()
+            && range.requests() < settings.busy_requests()
             && !range.details().is_unmeasured
             && range.details().split.is_none()
     };

@@ -180,7 +180,10 @@ impl Planner<'_> {
             let store = self.choose(&next, added, None, |store| self.fit(&with(&next, store)))?;
             next.push(store);
             if next.len() == self.rules.voters() || next.len() % 2 == 1 {
-                return Ok(next);
+                // While the stores that more voters need are down, fewer voters may meet the goal better.
+                let goal = self.rules.policy.survive;
+                let meets_goal = |voters: &[StoreId]| largest_survivable(&self.view.locate(voters)) >= goal;
+                return if meets_goal(voters) && !meets_goal(&next) { Err(Obstacle::WouldWeaken) } else { Ok(next) };
             }
         }
     }

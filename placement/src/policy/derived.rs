@@ -38,6 +38,12 @@ impl DerivedPolicies {
         Self { policies, boundaries }
     }
 
+    /// Returns the same spans with other `policies`, one for each of the present ones.
+    pub(crate) fn with_policies(&self, policies: Vec<Policy>) -> Self {
+        assert_eq!(policies.len(), self.policies.len());
+        Self { policies, boundaries: self.boundaries.clone() }
+    }
+
     /// Returns the distinct policies.
     #[must_use]
     pub fn policies(&self) -> &[Policy] {

@@ -13,8 +13,8 @@ pub struct Home {
     pub region: String,
     /// The regions that get a replica, for historical reads. May include `region`. No replica is anywhere else.
     pub regions: Vec<String>,
-    /// The failure to survive. Surviving a region takes five voters, two of them in `region`. Otherwise there are three
-    /// voters, all in `region`.
+    /// The failure to survive. Surviving a region takes five voters, two of them in `region`, or else one voter in each
+    /// of three regions: see [`Policy::sized_for`]. Otherwise there are three voters, all in `region`.
     pub survive: Option<FailureDomain>,
     /// Whether every region has a read lease.
     pub is_global: bool,

@@ -56,6 +56,8 @@ pub(crate) struct Details {
     pub(crate) lagging: Vec<StoreId>,
     /// The stores that are named as holders of read leases, in ascending order.
     pub(crate) holders: Vec<StoreId>,
+    /// The reads per second that stores have last reported to serve under read leases.
+    pub(crate) leased_reads: Vec<(StoreId, u32)>,
     /// The learners that have not yet been seen to catch up. Each is presumed to be receiving a snapshot.
     pub(crate) initializing: Vec<StoreId>,
     /// Whether those learners receive nothing for now, because the range has no quorum.
@@ -87,6 +89,7 @@ impl Details {
         gateways: Vec::new(),
         lagging: Vec::new(),
         holders: Vec::new(),
+        leased_reads: Vec::new(),
         initializing: Vec::new(),
         snapshots_paused: false,
         learners_changed_at: None,
@@ -199,6 +202,26 @@ impl Range {
         let successor =
             leaves.and_then(|_| self.descriptor.election_order(&self.successors).into_iter().find(|s| stays(*s)));
         self.leader.into_iter().chain(successor).collect()
+    }
+
+    /// Returns the reads per second at each holder of a read lease. The last report of a former holder does not count.
+    pub(crate) fn leased_reads(&self) -> impl Iterator<Item = (StoreId, f32)> {
+        let Details { leased_reads, holders, .. } = self.details();
+        leased_reads.iter().filter(|(store, _)| holders.contains(store)).map(|(store, rate)| (*store, *rate as f32))
+    }
+
+    /// Returns the requests per second at the leader and at the holders of read leases.
+    pub(crate) fn requests(&self) -> f32 {
+        self.load.requests + self.leased_reads().map(|(_, rate)| rate).sum::<f32>()
+    }
+
+    /// Records the rate of the reads that `store` serves under its read lease.
+    pub(crate) fn set_leased_reads(&mut self, store: StoreId, rate: u32, busy_requests: f32, now: Duration) {
+        self.quiet_since = self.quiet_since.map(|since| if self.requests() >= busy_requests { now } else { since });
+        self.edit_details(|details| {
+            details.leased_reads.retain(|(other, _)| *other != store);
+            details.leased_reads.extend((rate > 0).then_some((store, rate)));
+        });
     }
 
     /// Returns the bytes per second that the leader sends to the other replicas.

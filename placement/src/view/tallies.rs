@@ -23,14 +23,16 @@ pub(crate) struct Sums {
     pub(crate) bytes: i64,
     pub(crate) leaders: i64,
     scaled_requests: i64,
+    /// The reads per second under read leases, which no transfer of a leader moves.
+    pub(crate) leased_reads: i64,
     outgoing_bytes: i64,
     read_leases: i64,
 }
 
 impl Sums {
-    /// Returns the requests per second that the store's leaders serve.
+    /// Returns the requests per second that the store serves, as a leader or under read leases.
     pub(crate) fn requests(&self) -> f64 {
-        self.scaled_requests as f64 / REQUEST_SCALE
+        self.scaled_requests as f64 / REQUEST_SCALE + self.leased_reads as f64
     }
 
     /// Returns the bytes per second that the store's leaders send.
@@ -202,6 +204,11 @@ impl Tallies {
         self.count_gateways(range, sign);
         range.stores().for_each(|store| self.edit(store).actual.add_replica(range, sign));
         range.details().holders.iter().for_each(|store| self.edit(*store).actual.read_leases += sign);
+        for (store, rate) in range.leased_reads() {
+            let tally = self.edit(store);
+            tally.actual.leased_reads += sign * rate as i64;
+            tally.planned.leased_reads += sign * rate as i64;
+        }
         if let Some(leader) = range.leader {
             self.edit(leader).actual.add_leader(range, sign);
         }

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use flotilla_placement::model::{Cluster, Range, TICK};
-use flotilla_placement::{DerivedPolicies, FailureDomain, Home, Membership, NoticeKind, Policy, Reason};
-use flotilla_types::{KeySpan, SplitExpiry, StoreId};
+use flotilla_placement::{
+    DerivedPolicies, FailureDomain, Home, Membership, NoticeKind, Policy, Reason, check_decommission,
+};
+use flotilla_types::{KeySpan, SplitExpiry, StoreHealth, StoreId};
 
-use crate::harness::{DECOMMISSIONING, MIB, Scenario, minutes};
+use crate::harness::{DECOMMISSIONING, MIB, Scenario, at, minutes};
 
 /// Returns a balanced cluster in which each letter of `regions` names a region with three datacenters of one node.
 fn cluster(regions: &str, ranges: usize) -> Scenario {
@@ -169,4 +171,57 @@ fn derived_policies_take_precedence_and_split_only_where_they_change() {
     };
     assert_eq!([0, 499, 500, 1000, 2999].map(voters_at), ["aaa", "aaa", "bbb", "ccc", "ccc"]);
     assert_eq!(voters_at(3000).len(), 5);
+}
+
+#[test]
+fn a_home_that_survives_a_region_has_five_voters_only_if_no_region_holds_three() {
+    let mut scenario = Scenario::balanced(&["region=a", "region=b", "region=c"], 3);
+    scenario.may_weaken = true;
+    let span = KeySpan { start: Cluster::key(0), end: flotilla_types::Key::MAX };
+    let stored =
+        Arc::new(DerivedPolicies::new(vec![home('a', "abc", FailureDomain::Region).policy()], vec![(span, 0)]));
+    let assert_voters = |scenario: &mut Scenario, expected: &str| {
+        scenario.cluster.configure(|config| config.derived = stored.sized_for(&config.members));
+        scenario.run(minutes(20));
+        scenario.ranges().for_each(|range| assert_eq!(regions(scenario, range.voters()), expected));
+    };
+    let add = |scenario: &mut Scenario, region: &str| {
+        let health = StoreHealth { cpus: 1, capacity_bytes: 1 << 40, available_bytes: 1 << 40, ..Default::default() };
+        scenario.cluster.add_store(at(region), health)
+    };
+    assert_voters(&mut scenario, "abc");
+    assert_eq!(scenario.status().ranges.violating, 0);
+    let second_in_b = add(&mut scenario, "region=b");
+    assert_voters(&mut scenario, "abc");
+    // With this node down, five voters would put three into one region.
+    scenario.set_up(&[second_in_b], false);
+    assert_voters(&mut scenario, "abc");
+    let more_in_a = ["region=a"; 2].map(|region| add(&mut scenario, region));
+    assert_voters(&mut scenario, "abc");
+    scenario.set_up(&[second_in_b], true);
+    assert_voters(&mut scenario, "aabbc");
+    scenario.set_up(&more_in_a, false);
+    assert_voters(&mut scenario, "aabbc");
+    scenario.set_up(&more_in_a, true);
+    assert_eq!(check_decommission(scenario.cluster.config(), &[second_in_b]), Ok(()));
+    scenario.set_membership(second_in_b, DECOMMISSIONING);
+    assert_voters(&mut scenario, "abc");
+}
+
+#[test]
+fn reads_at_a_holder_count_as_load_so_that_it_leads_fewer_busy_ranges() {
+    let mut scenario = Scenario::balanced(&["region=a", "region=b", "region=c"], 31);
+    scenario.set_policy(0..1, Policy { read_leases: vec![at("region=c")], ..Policy::default() });
+    scenario.edit_ranges(|position, range| range.load.requests = if position % 2 == 1 { 600.0 } else { 0.0 });
+    scenario.run(minutes(30));
+    let (holder, range) = (scenario.stores_in("region=c")[0], scenario.ranges_at(0..1)[0].descriptor.range);
+    let before = scenario.requests_on(holder);
+    scenario.cluster.edit_store(holder, |store| store.leased_reads = vec![(range, 40_000)]);
+    scenario.run(minutes(30));
+    assert!(scenario.requests_on(holder) < before / 2.0, "{before} and {}", scenario.requests_on(holder));
+    let hottest = scenario.cluster.driver().hot_ranges(1).remove(0);
+    assert_eq!((hottest.range, hottest.load.requests), (range, 40_000.0));
+    scenario.cluster.edit_store(holder, |store| store.leased_reads.clear());
+    scenario.run(minutes(1));
+    assert_ne!(scenario.cluster.driver().hot_ranges(1)[0].range, range);
 }

@@ -61,7 +61,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         command,
     };
     let requests = samples::commands().map(|command| wire::RangeRequest::from(&request(command)).encode_to_vec());
-    let reply = |reply| RangeReply { timestamp: Timestamp::from_wall(8), reply };
+    let reply = |reply| RangeReply::new(Timestamp::from_wall(8), reply);
     let replies = samples::replies().map(|content| wire::RangeReply::from(reply(content)).encode_to_vec());
     let errors = samples::errors().map(|error| wire::RangeError::from(error).encode_to_vec());
     let range = wire::RangeReport { descriptor: Some((&samples::descriptor()).into()), ..wire::RangeReport::default() };

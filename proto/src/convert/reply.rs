@@ -1,7 +1,8 @@
 //! Conversions for `RangeReply`.
 
 use flotilla_types::{
-    Key, PushResult, RangeReply, Reply, Row, ScanResult, Seq, Timestamp, TxnOpResult, TxnState, WaitsFor, WriteResult,
+    Key, PushResult, RangeReply, Reply, ReplyWaits, Row, ScanResult, Seq, Timestamp, TxnOpResult, TxnState, WaitsFor,
+    WriteResult,
 };
 
 use super::scan::{scanned_in, scanned_out};
@@ -55,7 +56,8 @@ impl From<RangeReply> for wire::RangeReply {
                 descriptors: descriptors.iter().map(Into::into).collect(),
             }),
         };
-        Self { timestamp: Some(reply.timestamp.into()), reply: Some(body) }
+        let ReplyWaits { lock_micros: lock_wait_micros, consensus_micros } = reply.waits;
+        Self { timestamp: Some(reply.timestamp.into()), reply: Some(body), lock_wait_micros, consensus_micros }
     }
 }
 
@@ -83,6 +85,7 @@ impl TryFrom<wire::RangeReply> for RangeReply {
     fn try_from(reply: wire::RangeReply) -> Result<Self, WireError> {
         use range_reply::Reply as R;
         let timestamp: Timestamp = required(reply.timestamp, "a reply's timestamp")?.into();
+        let waits = ReplyWaits { lock_micros: reply.lock_wait_micros, consensus_micros: reply.consensus_micros };
         let reply = match required(reply.reply, "a reply's content")? {
             R::Get(get) => Reply::Get(get.row.map(Row::try_from).transpose()?),
             R::Scan(scan) => Reply::Scan(scan.try_into()?),
@@ -123,7 +126,7 @@ impl TryFrom<wire::RangeReply> for RangeReply {
                 Reply::Admin(admin.descriptors.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
             }
         };
-        Ok(Self { timestamp, reply })
+        Ok(Self { timestamp, reply, waits })
     }
 }
 

@@ -34,6 +34,7 @@ impl From<StoreReport> for wire::StoreReport {
             range_id: range.0,
             replica_id: replica.0,
         };
+        let leased_reads = |(range, per_second): (RangeId, u32)| wire::LeasedReads { range_id: range.0, per_second };
         Self {
             store_id: store.0,
             health: Some(wire::StoreHealth {
@@ -55,6 +56,7 @@ impl From<StoreReport> for wire::StoreReport {
             ranges: changes.ranges.into_iter().map(range_out).collect(),
             unhealthy: changes.unhealthy.into_iter().map(unhealthy).collect(),
             stalls: changes.stalls.into_iter().map(stall_out).collect(),
+            leased_reads: changes.leased_reads.into_iter().map(leased_reads).collect(),
         }
     }
 }
@@ -92,6 +94,7 @@ impl TryFrom<wire::StoreReport> for StoreReport {
                 ranges: report.ranges.into_iter().map(range_in).collect::<Result<_, _>>()?,
                 unhealthy: report.unhealthy.into_iter().map(unhealthy).collect(),
                 stalls: report.stalls.into_iter().filter_map(stall_in).collect(),
+                leased_reads: report.leased_reads.iter().map(|it| (RangeId(it.range_id), it.per_second)).collect(),
             },
         })
     }
@@ -238,6 +241,7 @@ mod tests {
                 ranges: vec![range],
                 unhealthy: vec![(RangeId(8), ReplicaId(9))],
                 stalls: STALL_CAUSES.map(|(cause, _)| Stall { range: RangeId(3), term: Term(4), cause }).to_vec(),
+                leased_reads: vec![(RangeId(5), 700)],
             },
         }
     }

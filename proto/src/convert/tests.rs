@@ -24,7 +24,7 @@ fn requests_replies_and_errors_round_trip() {
         assert_eq!(RangeRequest::try_from(back), Ok(request));
     }
     for reply in replies() {
-        let reply = RangeReply { timestamp: at(8), reply };
+        let reply = RangeReply::new(at(8), reply);
         let bytes = wire::RangeReply::from(reply.clone()).encode_to_vec();
         assert_eq!(RangeReply::try_from(wire::RangeReply::decode(&bytes[..]).unwrap()), Ok(reply));
     }

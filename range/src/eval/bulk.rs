@@ -45,6 +45,6 @@ pub(crate) fn load(
             None => changes.push((key.clone(), Some(value.clone()))),
         }
     }
-    let reply = RangeReply { timestamp, reply: Reply::Bulk(BulkReply::Loaded { skipped, should_yield }) };
+    let reply = RangeReply::new(timestamp, Reply::Bulk(BulkReply::Loaded { skipped, should_yield }));
     Ok(Evaluated::Propose(Command::Write(Versions { timestamp, changes, dedup_record: None }), reply))
 }

@@ -61,7 +61,7 @@ pub(crate) fn read(
         Read::LocalLimit { .. } => Ok(Reply::LocalLimit { limit: window.limit, resume: None }),
     };
     match result {
-        Ok(reply) => Ok(RangeReply { timestamp: window.at, reply }),
+        Ok(reply) => Ok(RangeReply::new(window.at, reply)),
         Err(MvccError::Uncertain { key, existing }) => {
             Err(EvalError::Rejected(RangeError::Uncertain { key, read: window.at, existing }))
         }
@@ -126,7 +126,7 @@ pub(crate) fn write(
 }
 
 fn done(timestamp: Timestamp, result: WriteResult) -> RangeReply {
-    RangeReply { timestamp, reply: Reply::Write(result) }
+    RangeReply::new(timestamp, Reply::Write(result))
 }
 
 fn propose(timestamp: Timestamp, changes: Vec<(Key, Option<Bytes>)>, result: WriteResult) -> Evaluated {

@@ -98,7 +98,7 @@ fn local_limit(
         return Ok(Evaluated::Blocked(blockers));
     }
     let reply = Reply::LocalLimit { limit: newest, resume: checked.resume };
-    Ok(Evaluated::Respond(RangeReply { timestamp: window.at, reply }))
+    Ok(Evaluated::Respond(RangeReply::new(window.at, reply)))
 }
 
 /// Estimates the memory that the rows in the reply to a read occupy, in bytes.

@@ -34,7 +34,7 @@ pub(crate) fn evaluate(
         RestoreOp::Load(rows) => load(locks.reader, rows, floor, newest),
         RestoreOp::FirstRow(_) => {
             let reply = Reply::Scan(super::scan_newest(locks.reader, &span, 1)?);
-            Ok(Evaluated::Respond(RangeReply { timestamp: floor, reply }))
+            Ok(Evaluated::Respond(RangeReply::new(floor, reply)))
         }
         RestoreOp::Clear(_) => {
             let (versions, reply) = super::delete_chunk(locks.reader, floor, &span, CLEAR_KEYS_MAX)?;

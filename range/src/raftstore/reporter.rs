@@ -16,8 +16,9 @@ use crate::event::{Effect, ShardId};
 use crate::iteration::IterationOutput;
 use crate::replica::Replica;
 use crate::stats::leader::SplitLimits;
+use crate::stats::load::LoadMeter;
 use crate::stats::measure::{MeasureJob, Measurement};
-use crate::util::hash::RangeSet;
+use crate::util::hash::{RangeMap, RangeSet};
 use crate::util::shared_count::SharedCount;
 
 /// The interval at which the active leaders are updated.
@@ -27,6 +28,7 @@ pub const MEASUREMENTS_MAX: usize = 8;
 
 /// The state for the statistics of one shard's ranges.
 pub(super) struct Reporter {
+    shard: ShardId,
     limits: SplitLimits,
     /// Holds the reports of all shards.
     registry: Arc<Registry>,
@@ -38,6 +40,10 @@ pub(super) struct Reporter {
     to_measure: VecDeque<RangeId>,
     /// The number of the latest measurement. Its lowest bits are the shard, so numbers are unique on the store.
     last_measurement: u64,
+    /// The reads that the shard has recently served under read leases, and when their rates were last updated. Only a
+    /// poll updates them, so they need no timer.
+    leased_reads: RangeMap<LoadMeter>,
+    leased_reads_at: Duration,
     /// Shared by all shards, because a measurement may end on another one than it started on.
     measurements_running: SharedCount,
 }
@@ -50,6 +56,9 @@ impl Reporter {
         mono: Duration,
     ) -> Self {
         Self {
+            shard,
+            leased_reads: RangeMap::default(),
+            leased_reads_at: mono,
             limits: SplitLimits::NONE,
             registry,
             active: RangeSet::default(),
@@ -202,9 +211,25 @@ impl Reporter {
         }
     }
 
-    /// Brings the reports of all active leaders up to date.
-    pub(super) fn refresh_reports(&self, replicas: &ReplicaTable) {
+    /// Counts a read that a follower has served under its read lease.
+    pub(super) fn record_leased_read(&mut self, range: RangeId, mono: Duration) {
+        self.leased_reads.entry(range).or_insert_with(|| LoadMeter::new(mono)).record_request(None);
+    }
+
+    /// Brings the reports of all active leaders, and the rates of leased reads, up to date.
+    pub(super) fn refresh_reports(&mut self, replicas: &ReplicaTable, mono: Duration) {
         self.active.iter().for_each(|range| self.refresh_report(*range, replicas));
+        let interval = mono.saturating_sub(self.leased_reads_at);
+        if interval < UPDATE_INTERVAL / 2 {
+            return;
+        }
+        self.leased_reads_at = mono;
+        self.leased_reads.retain(|range, meter| {
+            meter.end_interval(interval, mono);
+            replicas.get(*range).is_some() && !meter.is_idle()
+        });
+        let rates = self.leased_reads.iter().map(|(range, meter)| (*range, meter.request_rates().0 as u32));
+        self.registry.set_leased_reads(self.shard, rates.filter(|(_, rate)| *rate > 0).collect());
     }
 
     fn refresh_report(&self, range: RangeId, replicas: &ReplicaTable) {

@@ -194,6 +194,7 @@ impl RaftStore {
             (Ok(Some(reply)), replica) => {
                 if is_leased {
                     out.effects.push(Effect::Count("flotilla_read_lease_reads_total", 1));
+                    self.reporter.record_leased_read(range, ctx.mono);
                 } else if replica.is_none_or(|replica| !replica.group().usable()) {
                     out.effects.push(Effect::Count("flotilla_follower_reads_total", 1));
                 }

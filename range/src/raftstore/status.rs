@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_storage::state::MergeState;
-use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Term, Timestamp};
+use flotilla_types::{LockWait, LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Term, Timestamp};
 
 use super::RaftStore;
 use crate::raft::{Role, Support};
@@ -120,7 +120,7 @@ impl RaftStore {
     /// cost does not depend on the number of idle ranges.
     pub fn refresh_reports(&mut self, mono: Duration) -> Vec<(RangeId, ReplicaId)> {
         self.reporter.update_if_due(&mut self.replicas, mono);
-        self.reporter.refresh_reports(&self.replicas);
+        self.reporter.refresh_reports(&self.replicas, mono);
         self.unhealthy_replicas()
     }
 
@@ -152,6 +152,12 @@ impl RaftStore {
     #[must_use]
     pub fn asleep_count(&self) -> usize {
         self.sleep.asleep_count()
+    }
+
+    /// Returns up to `limit` lock waits at this shard's leaders. Those of one key are in the order of its queue.
+    #[must_use]
+    pub fn lock_waits(&self, limit: usize, mono: Duration) -> Vec<LockWait> {
+        self.awake_leaders().flat_map(|leader| leader.lock_waits(mono)).take(limit).collect()
     }
 
     /// Returns the locks that this store's leaders found in their latest scans. A range with locks never sleeps, so

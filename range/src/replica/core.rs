@@ -9,7 +9,7 @@ use flotilla_storage::mvcc::ReadWindow;
 use flotilla_storage::os::open_files;
 use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply,
-    ReplicaId, RequestId, StoreId, Timestamp,
+    ReplicaId, ReplyWaits, RequestId, StoreId, Timestamp,
 };
 use smallvec::smallvec;
 
@@ -18,7 +18,7 @@ use super::clock_queue::ClockQueue;
 use super::health::Health;
 use super::leader_wait::LeaderWaitQueue;
 use super::merge::FlushBarrier;
-use super::request::{LeadershipProof, MAX_QUEUED_REQUESTS, overloaded};
+use super::request::{LeadershipProof, MAX_QUEUED_REQUESTS, PendingRequest, overloaded};
 use super::sleep::SleepState;
 use super::truncation::LogRetention;
 use crate::codec::command::Command;
@@ -287,7 +287,7 @@ impl ReplicaCore {
         &mut self,
         ctx: &Ctx<'_>,
         caller: CallerId,
-        reply: RangeReply,
+        mut reply: RangeReply,
         deadline: Duration,
         effects: &mut Vec<Effect>,
     ) {
@@ -295,7 +295,20 @@ impl ReplicaCore {
             return effects.push(Effect::Reply { caller, result: Ok(reply) });
         }
         effects.push(Effect::Count("flotilla_commit_waits_total", 1));
+        let wait = ReplyWaits::micros(reply.timestamp.since(ctx.now));
+        reply.waits.consensus_micros = reply.waits.consensus_micros.saturating_add(wait);
         self.commit_waits.push(ctx, reply.timestamp, deadline, (caller, reply));
+    }
+
+    /// Calls [`Self::reply`] for a request that has not been proposed.
+    pub(super) fn reply_to(
+        &mut self,
+        ctx: &Ctx<'_>,
+        to: &PendingRequest,
+        reply: RangeReply,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.reply(ctx, to.caller, to.with_waits(reply), to.deadline, effects);
     }
 
     pub(super) fn has_commit_waits(&self) -> bool {

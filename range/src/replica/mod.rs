@@ -48,8 +48,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogEntry;
 use flotilla_types::{
-    Admin, Command as RangeCommand, KeySpan, LogIndex, PushResult, RangeDescriptor, RangeError, RangeId, RangeReport,
-    RangeRequest, ReplicaId, StoreId, Timestamp, keys,
+    Admin, Command as RangeCommand, KeySpan, LockWait, LogIndex, PushResult, RangeDescriptor, RangeError, RangeId,
+    RangeReport, RangeRequest, ReplicaId, StoreId, Timestamp, keys,
 };
 
 use self::apply::{AppliedEntry, RangeState, SplitChild};
@@ -774,6 +774,11 @@ impl Replica {
     pub(crate) fn has_full_disk(&self, ctx: &Ctx<'_>, local_disk_full: bool) -> bool {
         let is_full = |store: StoreId| ctx.support.full_disks().contains_key(&store) && ctx.support.supports(store);
         local_disk_full || self.descriptor().replicas.iter().any(|replica| is_full(replica.store))
+    }
+
+    /// Returns the transactions that wait for locks at this leader, in the order of their arrival.
+    pub(crate) fn lock_waits(&self, mono: Duration) -> Vec<LockWait> {
+        self.leader.as_ref().map(|leader| leader.lock_waits(mono)).unwrap_or_default()
     }
 
     /// Returns the locks that the leader found in its last complete scan of the range.

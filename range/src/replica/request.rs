@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BulkOp, Command, Key, LockedBy, RangeError, RangeId, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnId,
-    TxnOp, TxnRejection, WorkClass, Write,
+    BulkOp, Command, Key, LockedBy, RangeError, RangeId, RangeReply, RangeRequest, Read, ReplyWaits, ResolveTarget,
+    Term, Timestamp, TxnId, TxnOp, TxnRejection, WorkClass, Write,
 };
 use parking_lot::Mutex;
 
@@ -120,6 +120,14 @@ impl PendingRequest {
         self.is_sampled().then(|| Effect::PhaseBegan { caller: self.caller, phase, blocker })
     }
 
+    /// Adds the request's lock waits to its `reply`.
+    pub(super) fn with_waits(&self, mut reply: RangeReply) -> RangeReply {
+        if self.lock_wait.has_waited() {
+            reply.waits.lock_micros = ReplyWaits::micros(self.lock_wait.waited);
+        }
+        reply
+    }
+
     /// Returns the number of keys that the request locks, writes or resolves, if it is bulk work or they are many.
     /// Returns 0 otherwise.
     pub(super) fn bulk_keys(&self) -> usize {
@@ -231,6 +239,8 @@ pub(super) struct LockWaitState {
     pub(super) push_immediately: bool,
     /// When the current wait began.
     pub(super) since: Duration,
+    /// The duration of the waits that have ended.
+    pub(super) waited: Duration,
     /// Transactions whose locks the request may ignore after a successful push.
     pub(super) pushed_txns: PushedTxns,
     /// The last lock for which a transaction's request has waited, unless its policy is not to wait.

@@ -29,7 +29,7 @@ pub(super) fn serve(
     let (timestamp, Replacements { history_start, recovered_at, .. }) = (ctx.now, core.state.replacements());
     let reply = move |page: ChangesPage| {
         let page = ChangesPage { history_start, recovered_at, ..page };
-        Some(RangeReply { timestamp, reply: Reply::Feed(Box::new(FeedReply::Changes(page))) })
+        Some(RangeReply::new(timestamp, Reply::Feed(Box::new(FeedReply::Changes(page)))))
     };
     if let Err(error) = core.state.check_gc_threshold(request.after) {
         return FollowerRead::Evaluated(Err(error.into()));

@@ -28,7 +28,7 @@ struct Gateway {
 
 /// The load of one range under one leader.
 #[derive(Debug)]
-pub(super) struct LoadMeter {
+pub(crate) struct LoadMeter {
     started_at: Duration,
     /// The counts of the current interval.
     requests: u32,
@@ -45,7 +45,7 @@ pub(super) struct LoadMeter {
 }
 
 impl LoadMeter {
-    pub(super) fn new(mono: Duration) -> Self {
+    pub(crate) fn new(mono: Duration) -> Self {
         Self {
             started_at: mono,
             requests: 0,
@@ -59,7 +59,7 @@ impl LoadMeter {
     }
 
     /// Counts a request, and its gateway if that says where its client is.
-    pub(super) fn record_request(&mut self, gateway: Option<StoreId>) {
+    pub(crate) fn record_request(&mut self, gateway: Option<StoreId>) {
         self.requests += 1;
         let Some(store) = gateway else { return };
         if let Some(gateway) = self.gateways.iter_mut().find(|gateway| gateway.store == store) {
@@ -74,7 +74,7 @@ impl LoadMeter {
     }
 
     /// Ends the interval of length `interval` at `mono`. Calls may be omitted while the meter `is_idle`.
-    pub(super) fn end_interval(&mut self, interval: Duration, mono: Duration) {
+    pub(crate) fn end_interval(&mut self, interval: Duration, mono: Duration) {
         let age = mono.saturating_sub(self.started_at);
         // A meter that has only just started would turn a few requests into a huge rate.
         if age < interval / 2 {
@@ -108,7 +108,7 @@ impl LoadMeter {
     }
 
     /// Returns the requests per second: smoothed, and in the last interval.
-    pub(super) const fn request_rates(&self) -> (f32, f32) {
+    pub(crate) const fn request_rates(&self) -> (f32, f32) {
         (self.average.requests, self.latest)
     }
 
@@ -119,7 +119,7 @@ impl LoadMeter {
     }
 
     /// Returns whether the load is zero and stays so until the next request.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.requests == 0 && self.load() == Some(RangeLoad::default())
     }
 }

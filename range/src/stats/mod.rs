@@ -8,14 +8,14 @@
 //! |---|---|---|
 //! | `size` | the running estimate of a range's size | every replica |
 //! | [`measure`] | the scan that corrects the estimate and finds split keys | a background thread |
-//! | `load` | request and byte rates | the leader |
+//! | `load` | request and byte rates | the leader, and holders of read leases |
 //! | `sampler` | a sample of the requests, and the key that divides them | the leader of a busy range |
 //! | `leader` | when to scan and to sample, the resulting advice, and backpressure | the leader |
 //! | `changes` | the reports that the driver fetches, ordered by their last change | the store |
 
 pub(crate) mod changes;
 pub(crate) mod leader;
-mod load;
+pub(crate) mod load;
 pub mod measure;
 mod sampler;
 pub(crate) mod size;

@@ -52,7 +52,7 @@ pub use environment::{BackupConfig, BackupServices};
 pub use flotilla_types::BackupLocation;
 pub use payload::{RestoreOptions, RestoreTarget};
 pub use peers::BackupPeers;
-pub use schedule::{Schedule, ScheduleOptions, Schedules};
+pub use schedule::{Schedule, ScheduleOptions, Schedules, read as read_schedules};
 pub use service::Backups;
 pub use sql::{PrefixRewrite, SqlCatalog, SqlPlan, SqlSource, TableName};
 pub use storage::{FileSizes, Observation, Storage, StorageError, StorageFuture, StorageProvider};

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use flotilla_kv::Router;
 use flotilla_system::events::{Event, EventLog};
 use flotilla_system::jobs::{JobContext, JobId, JobUpdate, Jobs};
 use flotilla_system::{SystemError, records};
@@ -79,8 +80,12 @@ fn key() -> Key {
     records::key("backup/schedules", &[])
 }
 
-pub(crate) async fn read(env: &Environment, deadline: Duration) -> Result<Schedules> {
-    Ok(records::get(&env.router, &key(), deadline).await?.unwrap_or_default())
+/// Returns all schedules. Unlike [`Backups`](crate::Backups), this works on a gateway too.
+///
+/// # Errors
+/// Fails if the system range is unavailable.
+pub async fn read(router: &Router, deadline: Duration) -> Result<Schedules> {
+    Ok(records::get(router, &key(), deadline).await?.unwrap_or_default())
 }
 
 pub(crate) fn validate(name: &str, options: &ScheduleOptions) -> Result<()> {
@@ -156,7 +161,7 @@ pub(crate) async fn delete(env: &Environment, events: &EventLog, name: &str, dea
 
 /// Starts the backups that are due, and returns the number of overdue schedules. Writes nothing if none is due.
 pub(crate) async fn start_due(env: &Environment, jobs: &Jobs) -> Result<usize> {
-    let (schedules, now) = (read(env, env.deadline()).await?, records::now(&env.router));
+    let (schedules, now) = (read(&env.router, env.deadline()).await?, records::now(&env.router));
     for (name, schedule) in &schedules {
         if schedule.next_run <= now {
             start(env, jobs, name, now).await?;
@@ -209,7 +214,8 @@ pub(crate) async fn after_backup(
     backup: &Manifest,
 ) -> Result<Option<String>> {
     let is_current = |schedule: &Schedule| schedule.options.url == collection.url();
-    let Some(Schedule { options, .. }) = read(env, env.deadline()).await?.remove(name).filter(is_current) else {
+    let Some(Schedule { options, .. }) = read(&env.router, env.deadline()).await?.remove(name).filter(is_current)
+    else {
         return Ok(None);
     };
     // If backups keep failing, the protection expires before old versions fill the disks. The next backup is then full.
@@ -226,7 +232,7 @@ pub(crate) async fn after_backup(
             Ok(JobUpdate::default().progress(1.0, "deleting expired backups"))
         })
         .await?;
-    if !read(env, env.deadline()).await?.contains_key(name) {
+    if !read(&env.router, env.deadline()).await?.contains_key(name) {
         // The schedule was deleted meanwhile, possibly before it had the new protection.
         return owner.release_all(env).await.map(|()| None);
     }

@@ -204,7 +204,7 @@ impl Backups {
     /// # Errors
     /// See [`Backups`].
     pub async fn schedules(&self, deadline: Duration) -> Result<Schedules> {
-        schedule::read(&self.env, deadline).await
+        schedule::read(&self.env.router, deadline).await
     }
 
     /// Starts scheduled backups until the future is dropped. One node of the cluster should run this, but it is safe if

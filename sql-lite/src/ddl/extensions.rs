@@ -12,7 +12,7 @@ use flotilla_sql_functions::parse::{Ast, Extension};
 use flotilla_sql_planner::bind::{bind_standalone, bind_table};
 use flotilla_sql_types::codec::{IndexCodec, check_entry_size, display_key, in_region, relation_span, storage_span};
 use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
-use flotilla_sql_types::schema::{IndexState, Privilege, Relation, Table};
+use flotilla_sql_types::schema::{Descriptor, IndexState, Privilege, Relation, Table};
 use flotilla_sql_types::value::{Datum, Type, cast, from_text};
 use flotilla_system::auth::{ADMIN, MONITOR};
 use flotilla_system::policies::{self, SetError};
@@ -266,7 +266,8 @@ impl<'a> SplitPoints<'a> {
     }
 }
 
-/// Sets the fields of the table's policy that the JSON object `text` has, or removes the policy.
+/// Sets the fields of the table's policy that the JSON object `text` has, or removes the policy. The sequences that
+/// the table owns get the same placement.
 async fn set_policy(editor: &mut Editor<'_>, name: &RangeVar, text: Option<&str>) -> Result<()> {
     editor.require_own_transaction("a change of the placement policy")?;
     editor.check_admin("change a placement policy")?;
@@ -276,7 +277,14 @@ async fn set_policy(editor: &mut Editor<'_>, name: &RangeVar, text: Option<&str>
     editor.audit.add(format!("span={span} policy={}", text.unwrap_or("none")));
     let (router, deadline) = (editor.txn().router(), editor.txn().limited_deadline());
     let events = editor.services.events.for_user(Some(editor.env().login_user()));
-    let Some(text) = text else { return Ok(policies::remove(router, &events, &span, deadline).await.map(drop)?) };
+    let is_owned =
+        |it: &&Descriptor| matches!(it, Descriptor::Sequence(it) if it.owned_by.is_some_and(|by| by.table == id));
+    let owned = editor.snapshot().dependents(id).filter(is_owned);
+    let sequences: Vec<_> = owned.map(|it| (relation_span(it.header().id), Some(span.clone()))).collect();
+    let Some(text) = text else {
+        policies::remove(router, &events, &span, deadline).await?;
+        return Ok(policies::copy_placement(router, &sequences, deadline).await?);
+    };
 
     let fields: Map<String, Value> = serde_json::from_str(text).map_err(invalid_policy)?;
     with_fields(&Policy::default(), &fields)?;
@@ -294,6 +302,7 @@ async fn set_policy(editor: &mut Editor<'_>, name: &RangeVar, text: Option<&str>
         SetError::Rejected(_) => error!(INVALID_PARAMETER_VALUE, "{error}"),
         SetError::Record(error) => error.into(),
     })?;
+    policies::copy_placement(router, &sequences, deadline).await?;
     let notice = |warning| Notice { severity: Severity::Warning, content: error!(WARNING, "{warning}") };
     editor.result.notices.extend(warnings.into_iter().map(notice));
     Ok(())

@@ -33,19 +33,22 @@ mod tree;
 mod types;
 mod view;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use flotilla_kv::Router;
 use flotilla_sql_exec::exec::ExecContext;
 use flotilla_sql_exec::exec::write::publish_staged_loads;
 use flotilla_sql_functions::context::Login;
 use flotilla_sql_functions::parse::{Ast, Extension, Parsed};
+use flotilla_sql_types::codec::relation_span;
 use flotilla_sql_types::error::{Notice, Result, SqlError, SqlState};
 use flotilla_sql_types::schema::Descriptor;
 use flotilla_sql_types::value::Datum;
-use flotilla_system::RangeIds;
 use flotilla_system::events::{Event, EventLog};
 use flotilla_system::jobs::Jobs;
-use flotilla_types::{Locality, StoreId};
+use flotilla_system::{RangeIds, policies};
+use flotilla_types::{KeySpan, Locality, StoreId};
 use pg_query::NodeEnum;
 
 pub(crate) use self::analyze::analyze_automatically;
@@ -85,6 +88,8 @@ pub(crate) struct SchemaChanges {
     is_concurrent: bool,
     /// The events to record if the transaction commits, each with its user.
     events: Vec<(Arc<str>, Event)>,
+    /// The spans of the sequences that have got another owner, each with that of its table.
+    new_owners: Vec<(KeySpan, Option<KeySpan>)>,
 }
 
 /// The position of a statement in its transaction.
@@ -145,7 +150,14 @@ fn nontransactional_action(ast: &Ast) -> Option<&'static str> {
 
 impl SchemaChanges {
     pub(crate) fn new(services: DdlServices) -> Self {
-        Self { services, allocations: Allocations::new(), builds: Vec::new(), is_concurrent: false, events: Vec::new() }
+        Self {
+            services,
+            allocations: Allocations::new(),
+            builds: Vec::new(),
+            is_concurrent: false,
+            events: Vec::new(),
+            new_owners: Vec::new(),
+        }
     }
 
     /// Runs a statement, or fails with 0A000. `context.env.snapshot` is outdated afterwards. `text` is the statement
@@ -216,10 +228,23 @@ impl SchemaChanges {
         }
         context.catalog.set_purpose_of_changes().await?;
         Box::pin(garbage::delete_on_commit(&self.services, context, &changes, &self.allocations)).await?;
+        let created = changes.iter().filter(|(before, _)| before.is_none()).filter_map(|(_, after)| after.as_ref());
+        let created: BTreeSet<_> = created.map(|it| it.header().id).collect();
         for (before, after) in &changes {
             if let (Some(Descriptor::Table(before)), Some(Descriptor::Table(after))) = (before, after) {
                 let builds = index_build::start(&self.services, context, before, after, self.is_concurrent);
                 self.builds.extend(Box::pin(builds).await?);
+            }
+            let owner = |it: &Option<Descriptor>| match it {
+                Some(Descriptor::Sequence(sequence)) => sequence.owned_by.map(|owner| owner.table),
+                _ => None,
+            };
+            // A new table has no policy yet, and the policy of a dropped sequence is removed with its counter.
+            if let Some(id) = after.as_ref().map(|it| it.header().id).filter(|id| !id.is_temporary())
+                && owner(before) != owner(after)
+                && (before.is_some() || !owner(after).is_some_and(|table| created.contains(&table)))
+            {
+                self.new_owners.push((relation_span(id), owner(after).map(relation_span)));
             }
             self.events
                 .extend(event(before.as_ref(), after.as_ref()).map(|event| (context.env.login_user().clone(), event)));
@@ -229,9 +254,13 @@ impl SchemaChanges {
 
     /// Waits for the online index builds that the committed transaction has started, and returns their error. If the
     /// future is dropped, call [`Self::interrupt_builds`].
-    pub(crate) async fn after_commit(&mut self) -> Result<()> {
+    pub(crate) async fn after_commit(&mut self, router: &Router) -> Result<()> {
         for (user, event) in self.events.drain(..) {
             self.services.events.for_user(Some(&user)).record(event);
+        }
+        // The transaction has committed, and a sequence in the wrong place is only slower.
+        if let Err(error) = Box::pin(policies::copy_placement(router, &self.new_owners, jobs::deadline(router))).await {
+            tracing::warn!(%error, "cannot place a sequence with its table; set the table's policy again");
         }
         for build in &self.builds {
             Box::pin(build.wait(&self.services.jobs)).await?;

@@ -9,6 +9,7 @@ use flotilla_sql_exec::catalog::placement::{Records, home_of_table, records_of};
 use flotilla_sql_types::codec::relation_span;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Descriptor, Oid, Snapshot, Table, TableLocality, quote_identifier};
+use flotilla_types::ClusterVersion;
 
 use crate::ddl::check_possible;
 
@@ -65,7 +66,7 @@ pub(super) fn adapt_table(table: &mut Table, cluster: &Snapshot, was_confined: b
 }
 
 /// Fails if `members` cannot place the `restored` descriptors, which `snapshot` contains.
-pub(super) fn check(snapshot: &Snapshot, restored: &[Descriptor], members: &[Member]) -> Result<()> {
+pub(super) fn check(snapshot: &Snapshot, restored: &[Descriptor], members: (&[Member], ClusterVersion)) -> Result<()> {
     for database in snapshot.children(Oid::NONE).filter_map(|id| snapshot.database_of(id)) {
         let Some(regions) = &database.regions else { continue };
         let ids = restored.iter().map(|descriptor| descriptor.header().id);

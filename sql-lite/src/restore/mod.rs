@@ -174,7 +174,12 @@ impl RestoreCatalog {
         let first_id = self.catalog.allocate_ids(self.catalog.router(), count, deadline).await?;
         let (descriptors, _) = adapted(selection, source, first_id, &cluster)?;
         let members = ddl::members(&self.services, self.catalog.router(), deadline).await?;
-        localities::check(&with_descriptors(cluster, &descriptors), &descriptors, &members).map(|()| first_id)
+        localities::check(
+            &with_descriptors(cluster, &descriptors),
+            &descriptors,
+            (&members, self.catalog.router().cluster_version()),
+        )
+        .map(|()| first_id)
     }
 
     /// Commits the descriptors, unless the restore already has an outcome.

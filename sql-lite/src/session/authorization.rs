@@ -72,7 +72,9 @@ impl Shared {
             self.settings.lock().set(name, value, is_local, is_started, &self.memory, &roles)
         };
         if !["role", "session_authorization"].iter().any(|known| known.eq_ignore_ascii_case(name)) {
-            return set();
+            set()?;
+            self.current_settings().ignored_warning(name).into_iter().for_each(|warning| self.warn(warning));
+            return Ok(());
         }
         let before = self.current_settings().identity.clone();
         if set().is_err() {

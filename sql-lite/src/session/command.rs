@@ -5,6 +5,7 @@ use std::sync::Arc;
 use flotilla_sql_exec::catalog::Sequences;
 use flotilla_sql_exec::exec::write::{TableUse, publish_staged_loads, write_staged_loads};
 use flotilla_sql_exec::exec::{self, ExecContext, Execution};
+use flotilla_sql_functions::context::StatementClass;
 use flotilla_sql_planner::bind;
 use flotilla_sql_planner::introspection;
 use flotilla_sql_planner::plan::{Command, Statement};
@@ -233,6 +234,7 @@ impl Executor<'_, '_> {
         if !statement.writes {
             return Ok(());
         }
+        self.request.log.class = StatementClass::Write;
         let written = statement.accesses.iter().filter(|access| access.privilege != Privilege::Select);
         match written.map(|access| access.relation.is_temporary()).min() {
             Some(true) => self.begin_writing_temporary(context).await,
@@ -420,6 +422,7 @@ impl Executor<'_, '_> {
             context = self.work_context()?;
         }
         if !ddl::is_read_only(&query.parsed.ast) {
+            self.request.log.class = StatementClass::SchemaChange;
             self.begin_writing(&command_name(query), &context).await?;
         }
         let (session, text) = (self.session, &query.summary().normalized);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use flotilla_sql_exec::exec::ExecContext;
 use flotilla_sql_exec::exec::copy::{CopyDecoder, CopyEncoder, CopyOptions};
 use flotilla_sql_exec::exec::write::{RowInserter, TableUse, write_staged_loads};
-use flotilla_sql_functions::context::{Environment, Progress};
+use flotilla_sql_functions::context::{Environment, Progress, StatementClass};
 use flotilla_sql_functions::parse::parse_one;
 use flotilla_sql_planner::introspection::{self, VirtualTable};
 use flotilla_sql_types::error::{Result, SqlError, error};
@@ -179,6 +179,7 @@ async fn copy_in(
     options.check_use(true, &columns)?;
     let ids = positions.iter().map(|at| table.columns[*at].id).collect();
     env.check_column_privileges(&env.user, &Descriptor::Table(Arc::clone(table)), Privilege::Insert, &ids)?;
+    executor.request.log.class = StatementClass::Write;
     match table.header.id.is_temporary() {
         true => executor.begin_writing_temporary(&context).await?,
         false => executor.begin_writing("COPY FROM", &context).await?,

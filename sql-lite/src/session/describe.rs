@@ -157,8 +157,9 @@ pub(super) fn explain_options(explain: &ExplainStmt) -> Result<ExplainOptions> {
             "costs" => options.costs = is_on()?,
             // The summary comes with the timing.
             "summary" => drop(is_on()?),
-            "buffers" | "wal" | "settings" if !is_on()? => {}
-            "buffers" | "wal" | "settings" => {
+            "buffers" => options.buffers = is_on()?,
+            "wal" | "settings" if !is_on()? => {}
+            "wal" | "settings" => {
                 return Err(SqlError::unsupported(format_args!("EXPLAIN option {}", name.to_ascii_uppercase())));
             }
             _ => return Err(error!(SYNTAX_ERROR, "unrecognized EXPLAIN option \"{name}\"").at(option.location)),

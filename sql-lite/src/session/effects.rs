@@ -206,19 +206,26 @@ async fn signal(session: &Shared, env: &Environment, process_id: i64, terminate:
     let Ok(process_id) = i32::try_from(process_id) else { return Ok(false) };
     let (user, is_admin) = (env.user.to_string(), session.node.is_admin(&env.user));
     // Nobody else can reach the session of another user.
-    let action = env.roles.is_member(&user, SIGNAL_BACKEND).then(|| session.login.auditor.begin("SIGNAL", None));
+    let is_member = env.roles.is_member(&user, SIGNAL_BACKEND) || !env.roles.inherited_roles(&user).is_empty();
+    let action = is_member.then(|| session.login.auditor.begin("SIGNAL", None));
     action.iter().for_each(|action| action.details().add(format!("pid={process_id} terminate={terminate}")));
     let outcome = session.node.signal(process_id, Signal::Function { terminate, user, is_admin }).await;
     if let Some(action) = action {
         action.finish(outcome.as_ref().map(drop).map_err(|error| error.state.code()));
     }
     match outcome? {
-        SignalOutcome::NotFound => Ok(false),
-        SignalOutcome::Denied => {
-            Err(error!(INSUFFICIENT_PRIVILEGE, "permission denied to signal session {process_id}").with_detail(
-                "The session of another user needs pg_signal_backend, and that of a superuser a superuser.",
-            ))
+        SignalOutcome::NotFound => {
+            let hint = "The session has ended, or its node or gateway is not connected.";
+            session.warn(error!(WARNING, "PID {process_id} is not a session").with_hint(hint));
+            Ok(false)
         }
+        SignalOutcome::Denied => Err(error!(
+            INSUFFICIENT_PRIVILEGE,
+            "permission denied to signal session {process_id}"
+        )
+        .with_detail(
+            "The session of another user needs that role or pg_signal_backend, and that of a superuser a superuser.",
+        )),
         SignalOutcome::Delivered => {
             session.note_side_effect();
             // A session may signal itself.

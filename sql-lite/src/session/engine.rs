@@ -6,33 +6,33 @@ use std::time::Duration;
 
 use flotilla_backup::SqlCatalog;
 use flotilla_kv::Router;
-use flotilla_sql_exec::catalog::Catalog;
+use flotilla_sql_exec::catalog::{Catalog, KeyNames};
 use flotilla_sql_exec::spill::BacklogSorter;
-use flotilla_sql_functions::context::Login;
+use flotilla_sql_functions::context::{ActivityQuery, Login};
 use flotilla_sql_functions::context::{NodeMemory, ReleaseThread, Scheduler, SpillDisk, SpillSpace};
 use flotilla_sql_types::error::{SqlError, SqlState, error};
 use flotilla_sql_types::schema::{Oid, Privilege, Snapshot};
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
-use flotilla_types::{Locality, StoreId};
+use flotilla_types::{Locality, NodeId, RateLimit, StoreId};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha12Rng;
 
 use super::Session;
-use super::activity::Databases;
+use super::activity::{ClusterActivity, Collection, Collector, Databases};
 use super::consumers::{self, SqlConsumer};
 use super::plan_cache::{PlanCache, PlanCacheTotals};
 use super::processor::ScanProcessor;
 use super::read_only::FirstQueries;
-use super::report::{self, BusySession};
 use super::request::Arrival;
 use super::settings::SessionSettings;
 use super::shared::Shared;
 use super::signal::{RemoteSessions, Signal, SignalOutcome};
-use super::statistics::{StatementTotals, Statistics};
+use super::slow_log;
+use super::statistics::Statistics;
 use crate::ddl::{self, DdlServices};
 use crate::notify::Notifier;
 use crate::restore::{RepairJob, RestoreCatalog};
@@ -147,6 +147,8 @@ pub(super) struct NodeState {
     /// When the engine was created, as a `timestamptz`.
     pub(super) start_time: i64,
     pub(super) remote_sessions: OnceLock<Box<dyn RemoteSessions>>,
+    pub(super) collector: Collector,
+    pub(super) default_log_lines: Mutex<RateLimit<Duration>>,
     /// Seeds the generator of each session.
     rng: Mutex<ChaCha12Rng>,
     /// The open sessions by process id.
@@ -187,6 +189,8 @@ impl Engine {
             failed_readers: FirstQueries::default(),
             databases: Databases::default(),
             remote_sessions: OnceLock::new(),
+            collector: Collector::default(),
+            default_log_lines: Mutex::new(slow_log::DEFAULT_LINES),
             rng: Mutex::new(ChaCha12Rng::from_seed(config.seed)),
             sessions: Mutex::default(),
         }))
@@ -238,7 +242,7 @@ impl Engine {
         self.0.catalog.set_applied_plan(plan);
     }
 
-    /// Makes signals reach the sessions of other engines. Only the first call has an effect.
+    /// Makes signals and collections reach the sessions of other engines. Only the first call has an effect.
     pub fn set_remote_sessions(&self, remote: impl RemoteSessions) {
         self.0.remote_sessions.get_or_init(|| Box::new(remote));
     }
@@ -260,16 +264,22 @@ impl Engine {
         self.0.sessions.lock().contains_key(&process_id)
     }
 
-    /// Returns up to `limit` sessions of any user that are not idle, beginning with the oldest statement.
-    #[must_use]
-    pub fn busy_sessions(&self, limit: usize) -> Vec<BusySession> {
-        report::busy_sessions(&self.0, limit)
+    /// Collects the activity of all users on all nodes and gateways. It lists those that do not respond as missing.
+    pub async fn collect_activity(&self, query: ActivityQuery) -> Arc<Collection> {
+        self.0.collect(query, Duration::ZERO).await
     }
 
-    /// Returns the `limit` entries of `pg_stat_statements`, of any user, that have the highest total time.
+    /// Returns the activity of this engine, for a collection. `process` names its node or gateway. The caller adds the
+    /// lock waits of the node's ranges. This may be called on any thread.
     #[must_use]
-    pub fn top_statements(&self, limit: usize) -> Vec<StatementTotals> {
-        self.0.statistics.top(limit)
+    pub fn report_activity(&self, query: ActivityQuery, node: NodeId, process: &str) -> ClusterActivity {
+        self.0.report(query, node, process)
+    }
+
+    /// Returns the names with which to format keys. This takes up to two seconds without a quorum.
+    #[must_use]
+    pub fn key_names(&self) -> BoxFuture<'_, KeyNames> {
+        Box::pin(self.0.catalog.names())
     }
 
     /// Returns how often the node has parsed and planned, and the size of its plan cache.
@@ -349,6 +359,7 @@ impl Engine {
         node.check_connection_limit(&shared.user)?;
         shared.audit_identity(None);
         session.skipped_settings = skipped;
+        session.skipped_settings.extend(shared.current_settings().startup_warnings());
         Ok(session)
     }
 }

@@ -36,16 +36,15 @@ mod plan_cache;
 mod portal;
 mod prepared;
 mod processor;
-mod progress;
 mod query;
 mod read_only;
-mod report;
 mod request;
 mod rows;
 mod runner;
 mod settings;
 mod shared;
 mod signal;
+mod slow_log;
 mod snapshots;
 mod starvation;
 mod statistics;
@@ -68,6 +67,7 @@ use flotilla_types::{Timestamp, TraceParent};
 use futures::future::{BoxFuture, Either, select};
 use smallvec::SmallVec;
 
+pub use self::activity::{ClusterActivity, Collection, ListedTransaction, SessionStatus};
 pub use self::block_end::{BlockId, StatementRef};
 use self::calls::{Calls, before_parsing, check_script, simple_call};
 use self::command::Call;
@@ -82,7 +82,6 @@ use self::portal::Portal;
 use self::prepared::{ParameterContext, Prepared, Registration};
 pub use self::processor::ScanProcessor;
 use self::query::parse_queries;
-pub use self::report::BusySession;
 use self::request::{Arrival, Request};
 use self::runner::Runner;
 use self::shared::Shared;
@@ -437,7 +436,7 @@ impl Session {
             self.shared.departure.note_failure(&error);
             self.runner.fail().await;
             self.show_idle(None);
-            match error.conflict_key.as_ref().and_then(|key| self.shared.node.catalog.describe_key(key)) {
+            match error.conflict_key.as_ref().and_then(|key| self.shared.node.catalog.cached_names().owner(key)) {
                 Some(object) => error.with_detail(format!("The conflict is on {object}.")),
                 None => error,
             }

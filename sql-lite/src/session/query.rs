@@ -64,8 +64,11 @@ pub(super) struct Summary {
 impl Summary {
     /// Returns the start of the text for other sessions to see. Constants are hidden if one may be a password.
     pub(super) fn public_text(&self) -> String {
-        let is_secret = self.start.to_ascii_lowercase().contains("password");
-        if is_secret { self.normalized.to_string() } else { self.start.clone() }
+        if self.may_have_password() { self.normalized.to_string() } else { self.start.clone() }
+    }
+
+    pub(super) fn may_have_password(&self) -> bool {
+        self.start.to_ascii_lowercase().contains("password")
     }
 }
 

@@ -9,13 +9,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::Backoff;
+use flotilla_kv::{Backoff, WaitTimes};
 use flotilla_sql_exec::transaction::TimeLimits;
 use flotilla_sql_functions::context::MemoryBudget;
 use flotilla_sql_types::error::{ErrorFields, Notice, Result, Severity, SqlError, SqlState};
 use smallvec::SmallVec;
 
 use super::shared::Shared;
+use super::slow_log::LogState;
 use super::statistics::Usage;
 use super::transaction::Work;
 use super::{Client, Output};
@@ -122,6 +123,7 @@ pub(super) struct Request<'a> {
     pub(super) outbox: Outbox<'a>,
     /// The totals of the current statement.
     pub(super) usage: Usage,
+    pub(super) log: LogState,
     session: Arc<Shared>,
     arrival: Arrival,
     /// Whether a statement has taken its time from `arrival`.
@@ -144,6 +146,7 @@ impl<'a> Request<'a> {
         let mut request = Self {
             outbox: Outbox { client, held: SmallVec::new(), held_bytes: 0, sent: 0, memory: session.memory.clone() },
             usage: Usage::default(),
+            log: LogState::default(),
             session: Arc::clone(session),
             arrival,
             has_begun: false,
@@ -161,6 +164,7 @@ impl<'a> Request<'a> {
     pub(super) fn update_limits(&mut self) {
         let settings = self.session.settings.lock();
         let settings = settings.current();
+        self.log.settings = settings.log;
         let deadline = settings.statement_timeout.map(|timeout| self.started + timeout);
         self.limits = TimeLimits { deadline, lock_timeout: self.session.departure.lock_timeout(settings.lock_timeout) };
     }
@@ -182,7 +186,7 @@ impl<'a> Request<'a> {
     /// Returns the duration and totals of the current statement, and starts measuring the next.
     pub(super) fn end_statement(&mut self) -> (Duration, Usage) {
         let started = std::mem::replace(&mut self.started, self.session.node.now());
-        (self.started.saturating_sub(started), std::mem::take(&mut self.usage))
+        (self.started.saturating_sub(started), Usage { waits: WaitTimes::take(), ..std::mem::take(&mut self.usage) })
     }
 
     /// Adds a notice, unless `client_min_messages` hides it.
@@ -262,6 +266,7 @@ impl<'a> Request<'a> {
         outbox.held_bytes = outbox.held.iter().map(message_bytes).sum();
         self.started = checkpoint.started;
         self.usage.retries += 1;
+        WaitTimes::count_as_retry();
         self.session.is_repeating.store(true, Ordering::Relaxed);
         metrics::counter!("flotilla_sql_retries_total").increment(1);
         metrics::counter!("flotilla_sql_locking_retries_total").increment(u64::from(self.blocks_writers));

@@ -35,7 +35,7 @@ use super::shared::Shared;
 use super::statistics::{StatementKey, StatementMetrics};
 use super::transaction::{Block, SqlTransaction, Work, needs_block};
 use super::utility::set_modes;
-use super::{Output, TransactionStatus, notifications};
+use super::{Output, TransactionStatus, notifications, slow_log};
 use crate::ddl::{SchemaChanges, TxnPosition, audit_commit};
 use crate::notify::NotifySavepoint;
 
@@ -92,16 +92,20 @@ impl Runner {
         // With `Box::pin`, it would be built on the stack and then copied.
         let memory = Box::new_uninit();
         let run = async move {
-            while calls.count() > 0 {
-                match self.run_transaction(calls, rows, request).await {
-                    Ok(count) => calls = calls.after(count),
-                    Err(error) => {
-                        self.record_statistics(request, true);
-                        return Err(error);
+            let watched = request.log.settings.lock_waits.then(|| Arc::clone(&self.session));
+            let statements = pin!(async {
+                while calls.count() > 0 {
+                    match self.run_transaction(calls, rows, request).await {
+                        Ok(count) => calls = calls.after(count),
+                        Err(error) => {
+                            self.end_statement(request, Some(error.state));
+                            return Err(error);
+                        }
                     }
                 }
-            }
-            Ok(())
+                Ok(())
+            });
+            slow_log::observe(watched, statements).await
         };
         let run = Box::write(memory, run);
         Box::into_pin(run)
@@ -154,8 +158,8 @@ impl Runner {
             if is_last || self.txn.as_ref().is_some_and(|txn| txn.commits_at_once) {
                 self.commit_implicit(request).await?;
             }
+            self.end_statement(request, None);
             request.outbox.push(completion);
-            self.record_statistics(request, false);
             if position + 1 < calls.count() {
                 *rows = None;
                 self.session.interruptible(None, pin!(request.outbox.flush_if_full())).await?;
@@ -189,8 +193,9 @@ impl Runner {
     ) -> Result<Output> {
         let session = Arc::clone(&self.session);
         self.show_activity(call.query, request.begin_statement());
-        self.check_accepts(call.query)?;
         request.update_limits();
+        request.log.begin_statement(call);
+        self.check_accepts(call.query)?;
         let position = match (self.txn.is_none() && call.is_only, call.is_last) {
             (true, true) => TxnPosition::Only,
             (true, false) => TxnPosition::FirstInPipeline,
@@ -253,10 +258,16 @@ impl Runner {
         activity.progress = None;
     }
 
-    /// Adds the statement that was last passed to [`Self::show_activity`] to the node's statement statistics.
-    fn record_statistics(&mut self, request: &mut Request<'_>, failed: bool) {
+    /// Adds the statement that was last passed to [`Self::show_activity`] to the node's statistics and its log, and
+    /// sends its warnings.
+    fn end_statement(&mut self, request: &mut Request<'_>, error: Option<SqlState>) {
         let Shared { node, user, user_created, database, activity, .. } = &*self.session;
-        let Some(query) = activity.lock().query.clone() else { return };
+        let (query, warnings) = {
+            let mut activity = activity.lock();
+            (activity.query.clone(), std::mem::take(&mut activity.warnings))
+        };
+        warnings.into_iter().for_each(|warning| request.warn(warning));
+        let Some(query) = query else { return };
         let key = StatementKey {
             text: Arc::clone(&query.normalized),
             user: Arc::clone(user),
@@ -264,13 +275,14 @@ impl Runner {
             database: *database,
         };
         let (time, mut usage) = request.end_statement();
-        if failed {
+        if error.is_some() {
             // A statement can fail in its commit, after it has counted its rows.
             usage.rows = 0;
         }
         self.metrics.record(query.kind, time);
         self.session.counters.count_rows(query.kind, usage.rows);
-        node.statistics.record(key, time, usage, failed);
+        node.statistics.record(key, time, &usage, error.is_some());
+        request.log.end_statement(&self.session, &query, (time, &usage), error);
     }
 
     /// Runs a transaction control statement, and returns its tag.
@@ -337,9 +349,21 @@ impl Runner {
         Ok(if commits { "COMMIT" } else { "ROLLBACK" })
     }
 
-    /// Calls [`Self::commit_implicit`] for a message that has no statement.
+    /// Calls [`Self::commit_implicit`] for a message that has no statement. A slow commit is logged with the last one.
     pub(super) fn commit_pending<'a>(&'a mut self, request: &'a mut Request<'_>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.commit_implicit(request))
+        Box::pin(async move {
+            let watched = request.log.settings.lock_waits.then(|| Arc::clone(&self.session));
+            let commit = pin!(async {
+                let result = self.commit_implicit(request).await;
+                let ((time, usage), query) = (request.end_statement(), self.session.activity.lock().query.clone());
+                // The statement itself has been logged already.
+                (request.log.settings.durations, request.log.settings.statements) = (false, None);
+                let error = result.as_ref().err().map(|error| error.state);
+                query.iter().for_each(|query| request.log.end_statement(&self.session, query, (time, &usage), error));
+                result
+            });
+            slow_log::observe(watched, commit).await
+        })
     }
 
     /// Commits the implicit transaction, and waits for the index builds that it has started. Does nothing if a block is
@@ -475,7 +499,7 @@ async fn check_deferred(session: &Arc<Shared>, txn: &mut SqlTransaction, request
 
 /// Waits for the index builds of a transaction that has committed.
 async fn await_builds(session: &Shared, schema_changes: &mut SchemaChanges, deadline: Option<Duration>) -> Result<()> {
-    let result = session.interruptible(deadline, pin!(schema_changes.after_commit().map(Ok))).await;
+    let result = session.interruptible(deadline, pin!(schema_changes.after_commit(&session.node.router).map(Ok))).await;
     match result {
         Ok(built) => built,
         Err(cause) => Box::pin(schema_changes.interrupt_builds(cause)).await,

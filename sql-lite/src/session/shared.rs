@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_kv::Router;
+use flotilla_kv::{Router, TxnOwner};
 use flotilla_sql_exec::catalog::{AdvisoryLocks, Sequences, SessionLocks, TemporarySchema, TxnRoles};
 use flotilla_sql_functions::context::{
-    Caller, CatalogRow, Environment, EnvironmentFields, Login, MemoryBudget, Progress, SessionState, SessionTable,
-    Settings, SpillAccount, TransactionModes, WorkMeter,
+    ActivityQuery, Caller, CatalogRow, Environment, EnvironmentFields, Login, MemoryBudget, Progress, Reservation,
+    ScanCount, SessionState, SessionTable, Settings, SpillAccount, TransactionModes, WorkMeter,
 };
 use flotilla_sql_planner::introspection;
-use flotilla_sql_types::error::Result;
+use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{Oid, Snapshot};
 use flotilla_sql_types::value::{BaseType, Datum};
 use flotilla_system::auth::READ_ALL_STATS;
@@ -27,11 +27,10 @@ use parking_lot::Mutex;
 use rand_chacha::ChaCha12Rng;
 use rand_xoshiro::Xoroshiro128StarStar;
 
-use super::activity::DatabaseCounters;
+use super::activity::{Collection, DatabaseCounters};
 use super::engine::NodeState;
 use super::portal::CursorList;
 use super::prepared::PreparedStatements;
-use super::progress::Report;
 use super::query::Summary;
 use super::settings::SessionSettings;
 use super::temporaries::Temporaries;
@@ -40,6 +39,8 @@ use crate::notify::Notifications;
 
 /// Maximum memory of a session's syntax trees, plans, parameters, settings, savepoints and schema changes, in bytes.
 const SESSION_BYTES_MAX: usize = 128 << 20;
+/// Maximum number of warnings that the functions of one statement send.
+const WARNINGS_MAX: usize = 16;
 /// Time for which a terminated session still waits for a rollback.
 const ROLLBACK_GRACE: Duration = Duration::from_millis(100);
 
@@ -76,7 +77,7 @@ pub(super) struct Shared {
     pub(super) advisory_locks: AsyncMutex<AdvisoryLocks>,
     has_used_advisory_locks: AtomicBool,
     pub(super) notifications: Notifications,
-    client_address: Option<SocketAddr>,
+    pub(super) client_address: Option<SocketAddr>,
     server_address: Option<SocketAddr>,
     system_identifier: i64,
     /// See [`ConnectOptions::tls`].
@@ -93,8 +94,6 @@ pub(super) struct Shared {
     pub(super) is_only_statement: AtomicBool,
     /// Whether a conflict has failed a transaction that had only read, and none has written since (`read_only`).
     pub(super) is_failed_reader: AtomicBool,
-    /// What [`SessionState::fetch_progress`] has read.
-    fetched_progress: Mutex<Vec<Report>>,
     pub(super) work: WorkMeter,
 }
 
@@ -114,24 +113,20 @@ pub(super) struct Activity {
     pub(super) query: Option<Arc<Summary>>,
     /// The progress of that statement, if it works on a whole table.
     pub(super) progress: Option<Progress>,
-    /// Whether the task of [`Shared::start_reporting`] is running.
-    is_reporting: bool,
+    /// What [`SessionState::collect_activity`] has last read in the transaction.
+    pub(super) collection: Option<(Arc<Collection>, Reservation)>,
+    /// The warnings to send at the end of the statement.
+    pub(super) warnings: Vec<SqlError>,
 }
 
 impl Activity {
-    pub(super) const fn end_transaction(&mut self) {
-        (self.transaction_time, self.transaction_id) = (None, None);
+    pub(super) fn end_transaction(&mut self) {
+        (self.transaction_time, self.transaction_id, self.collection) = (None, None, None);
         self.transactions += 1;
     }
 
     pub(super) fn running_progress(&self) -> Option<Progress> {
         self.progress.filter(|_| self.state == "active")
-    }
-
-    /// Returns whether that task goes on. It must end otherwise.
-    pub(super) fn keeps_reporting(&mut self) -> bool {
-        self.is_reporting = self.running_progress().is_some();
-        self.is_reporting
     }
 }
 
@@ -149,7 +144,8 @@ impl Shared {
         let total_memory = node.memory.begin_session(&consumer);
         let turns = node.catalog.scheduler().turns(&options.user);
         let memory = total_memory.for_session(SESSION_BYTES_MAX);
-        let (router, locks) = (node.router.for_user(&options.user), SessionLocks::default());
+        let router = node.router.for_user(&options.user).owned_by(TxnOwner::Session(options.process_id));
+        let locks = SessionLocks::default();
         let cancel = CancelHandle::new(Arc::clone(&turns));
         let (notifier, handle) = (Arc::clone(&node.notifier), cancel.clone());
         let terminate = move |reason| handle.terminate(reason);
@@ -186,7 +182,8 @@ impl Shared {
                 idle_since: now,
                 query: None,
                 progress: None,
-                is_reporting: false,
+                collection: None,
+                warnings: Vec::new(),
             }),
             prepared: PreparedStatements::default(),
             cursors: CursorList::default(),
@@ -209,7 +206,6 @@ impl Shared {
             is_repeating: AtomicBool::new(false),
             is_only_statement: AtomicBool::new(false),
             is_failed_reader: AtomicBool::new(false),
-            fetched_progress: Mutex::default(),
             work: WorkMeter::new(turns),
             node,
         }
@@ -277,6 +273,14 @@ impl Shared {
     /// Returns a new memory budget for a statement.
     pub(super) fn statement_budget(&self) -> MemoryBudget {
         self.total_memory.for_statement(self.current_settings().statement_memory)
+    }
+
+    /// Sends a warning at the end of the current statement, unless it has caused the same one or too many.
+    pub(super) fn warn(&self, warning: SqlError) {
+        let warnings = &mut self.activity.lock().warnings;
+        if warnings.len() < WARNINGS_MAX && !warnings.contains(&warning) {
+            warnings.push(warning);
+        }
     }
 
     /// Returns whether a statement is running.
@@ -403,7 +407,7 @@ impl SessionState for Shared {
     }
 
     fn blocking_sessions(&self, process_id: i32) -> Vec<i32> {
-        self.find_blockers(process_id)
+        self.collection().blockers(process_id)
     }
 
     fn lacks_statistics(&self, table: Oid) {
@@ -431,42 +435,34 @@ impl SessionState for Shared {
     }
 
     fn update_progress(&self, change: &dyn Fn(&mut Option<Progress>)) {
-        let starts = {
-            let mut activity = self.activity.lock();
-            change(&mut activity.progress);
-            activity.progress.is_some() && !std::mem::replace(&mut activity.is_reporting, true)
-        };
-        if starts {
-            self.start_reporting();
-        }
+        change(&mut self.activity.lock().progress);
     }
 
-    fn fetch_progress(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let reports = self.remote_progress().await.unwrap_or_default();
-            *self.fetched_progress.lock() = reports;
-        })
+    fn collect_activity(&self, query: ActivityQuery) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.collect_for_statement(query))
+    }
+
+    fn scan_count(&self, relation: Oid) -> Option<ScanCount> {
+        self.collected_scans(relation)
+    }
+
+    fn current_query(&self) -> Option<String> {
+        self.activity.lock().query.as_ref().map(|query| query.public_text())
     }
 
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>> {
-        let only_user = (!env.roles.is_member(&env.user, READ_ALL_STATS)).then_some(&*env.user);
         match table {
             SessionTable::Settings => self.settings.lock().catalog_rows(&env.roles),
             SessionTable::PreparedStatements => self.prepared.rows(),
             SessionTable::Cursors => self.cursors.rows(),
             SessionTable::StatementStatistics => {
+                let only_user = (!env.roles.is_member(&env.user, READ_ALL_STATS)).then_some(&*env.user);
                 let created = |user: &str| env.roles.roles().get(user).map_or(self.user_created, |role| role.created);
                 self.node.statistics.rows(only_user.map(|user| (user, created(user))))
             }
-            SessionTable::Activity => self.visible_sessions().iter().map(|it| it.activity_row(&env.snapshot)).collect(),
-            SessionTable::Encryption => self.visible_sessions().iter().map(|it| it.encryption_row()).collect(),
-            SessionTable::Locks => self.visible_sessions().iter().flat_map(|it| it.lock_rows(&env.snapshot)).collect(),
             SessionTable::Databases => self.node.databases.rows(&self.node.sessions(), &env.snapshot),
-            SessionTable::Progress => {
-                let mut reports = std::mem::take(&mut *self.fetched_progress.lock());
-                reports.extend(self.node.sessions().iter().filter_map(|session| session.progress_report()));
-                reports.retain(|report| only_user.is_none_or(|user| report.user == user));
-                reports.into_iter().map(|report| report.into_row(&env.snapshot)).collect()
+            SessionTable::Activity | SessionTable::Encryption | SessionTable::Locks | SessionTable::Progress => {
+                self.session_rows(table, env)
             }
         }
     }

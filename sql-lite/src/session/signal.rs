@@ -1,9 +1,11 @@
 //! Signals, which cancel the statement of another session or end that session, anywhere in the cluster.
 
+use flotilla_sql_functions::context::ActivityQuery;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_system::auth::{ADMIN, SIGNAL_BACKEND};
 use futures::future::BoxFuture;
 
+use super::ClusterActivity;
 use super::engine::NodeState;
 
 /// A request to interrupt a session, with the credential of its sender.
@@ -41,6 +43,9 @@ pub trait RemoteSessions: Send + Sync + 'static {
     /// Sends `signal` to the engine that has the session, and waits for a bounded time. An error means that the outcome
     /// is unknown.
     fn signal(&self, process_id: i32, signal: Signal) -> BoxFuture<'_, Result<SignalOutcome, SqlError>>;
+    /// Merges the activity of all engines, including the caller's, and the lock waits of all ranges. Waits for a
+    /// bounded time.
+    fn collect(&self, query: ActivityQuery) -> BoxFuture<'_, ClusterActivity>;
 }
 
 impl NodeState {
@@ -57,7 +62,8 @@ impl NodeState {
             Signal::CancelRequest { secret } => (*secret == target.cancel_secret, false),
             Signal::Function { terminate, user, is_admin } => {
                 let roles = self.roles.current();
-                let signals_others = roles.is_member(user, SIGNAL_BACKEND) && !roles.may_assume(&target.user, ADMIN);
+                let is_member = roles.is_member(user, SIGNAL_BACKEND) || roles.is_member(user, &target.user);
+                let signals_others = is_member && !roles.may_assume(&target.user, ADMIN);
                 (*is_admin || **user == *target.user || signals_others, *terminate)
             }
         };

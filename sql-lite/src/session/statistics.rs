@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_kv::WaitTimes;
 use flotilla_sql_types::error::SqlError;
 use flotilla_sql_types::schema::{Oid, role_oid};
 use flotilla_sql_types::value::Datum;
 use flotilla_types::Timestamp;
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of entries. When it is reached, the half with the fewest calls is dropped.
 const ENTRIES_MAX: usize = 2048;
@@ -32,13 +34,15 @@ pub(super) struct Usage {
     pub(super) rows: u64,
     pub(super) retries: u64,
     pub(super) round_trips: u64,
+    pub(super) waits: WaitTimes,
 }
 
 /// The executions of the statements that one user ran in one database, and that differ only in their constants.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct StatementTotals {
     /// The start of the text, without constants.
-    pub statement: Arc<str>,
+    pub statement: String,
     /// The number of executions.
     pub calls: u64,
     /// The number of executions that failed.
@@ -51,6 +55,8 @@ pub struct StatementTotals {
     pub time: Duration,
     /// The duration of the longest execution.
     pub time_max: Duration,
+    /// The parts of `time`, in the order of [`WaitTimes::NAMES`].
+    pub waits: [Duration; 6],
 }
 
 /// The count and the duration for each kind of statement. A session keeps them, and so looks them up only once.
@@ -78,14 +84,17 @@ struct Totals {
     time: Duration,
     time_min: Duration,
     time_max: Duration,
-    usage: Usage,
+    rows: u64,
+    retries: u64,
+    round_trips: u64,
+    waits: [Duration; 6],
 }
 
 #[derive(Default)]
 pub(super) struct Statistics(Mutex<BTreeMap<StatementKey, Totals>>);
 
 impl Statistics {
-    pub(super) fn record(&self, key: StatementKey, time: Duration, usage: Usage, failed: bool) {
+    pub(super) fn record(&self, key: StatementKey, time: Duration, usage: &Usage, failed: bool) {
         let mut entries = self.0.lock();
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
             let mut kept: Vec<_> = std::mem::take(&mut *entries).into_iter().collect();
@@ -98,9 +107,10 @@ impl Statistics {
         totals.time += time;
         totals.time_min = totals.time_min.min(time);
         totals.time_max = totals.time_max.max(time);
-        totals.usage.rows += usage.rows;
-        totals.usage.retries += usage.retries;
-        totals.usage.round_trips += usage.round_trips;
+        totals.rows += usage.rows;
+        totals.retries += usage.retries;
+        totals.round_trips += usage.round_trips;
+        totals.waits.iter_mut().zip(usage.waits.parts()).for_each(|(total, part)| *total += part);
     }
 
     /// Removes the entries whose `userid`, `dbid` and `queryid` satisfy `matches`.
@@ -111,8 +121,8 @@ impl Statistics {
     /// Returns the `limit` entries with the highest total time.
     pub(super) fn top(&self, limit: usize) -> Vec<StatementTotals> {
         let describe = |(key, totals): (&StatementKey, &Totals)| {
-            let Totals { calls, errors, time, time_max, usage: Usage { rows, retries, .. }, .. } = *totals;
-            StatementTotals { statement: Arc::clone(&key.text), calls, errors, retries, rows, time, time_max }
+            let Totals { calls, errors, time, time_max, rows, retries, waits, .. } = *totals;
+            StatementTotals { statement: key.text.to_string(), calls, errors, retries, rows, time, time_max, waits }
         };
         let mut top: Vec<_> = self.0.lock().iter().map(describe).collect();
         top.sort_by_key(|totals| Reverse(totals.time));
@@ -138,7 +148,7 @@ impl Totals {
     fn row(&self, key: &StatementKey) -> Vec<Datum> {
         let count = |count: u64| Datum::Int(i64::try_from(count).unwrap_or(i64::MAX));
         let millis = |time: Duration| Datum::Float(time.as_secs_f64() * 1e3);
-        vec![
+        let mut row = vec![
             role_oid(&key.user).into(),
             key.database.into(),
             key.query_id().into(),
@@ -148,11 +158,13 @@ impl Totals {
             millis(self.time_min),
             millis(self.time_max),
             millis(self.time.div_f64(self.calls as f64)),
-            count(self.usage.rows),
+            count(self.rows),
             count(self.errors),
-            count(self.usage.retries),
-            count(self.usage.round_trips),
-        ]
+            count(self.retries),
+            count(self.round_trips),
+        ];
+        row.extend(self.waits.map(millis));
+        row
     }
 }
 

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from cluster import require
 from console_cluster import PASSWORD
 
-PAGES = "overview charts ranges hot placement whatif transactions statements jobs events settings".split()
+PAGES = "overview charts tables ranges hot placement whatif transactions statements jobs backups events settings".split()
 DESKTOP = {"width": 1280, "height": 800}
 PHONE = {"width": 375, "height": 700}
 TAB_PRESSES_MAX = 40

@@ -21,6 +21,7 @@ def create_data(cluster):
         sql.execute("CREATE TABLE accounts (id int PRIMARY KEY, balance int)")
         sql.execute("INSERT INTO accounts SELECT n, 100 FROM generate_series(1, 100) AS n")
         sql.execute("CREATE INDEX CONCURRENTLY accounts_by_balance ON accounts (balance)")
+    cluster.cli("backup", "schedule", "set", "nightly", f"file://{cluster.stores}/backups", "--every", "1d", "--retain", "7d")
     cluster.settle()
 
 
@@ -80,8 +81,9 @@ def lock_wait_across_processes(cluster, new_tab):
         with new_tab(cluster.nodes[1]) as tab:
             tab.log_in("alice")
             tab.open("transactions")
-            tab.shows("gateway", within="tr:has-text('blocking 1')")
-            tab.shows("waiting", within="tr:has(td:text-is('node 4'))")
+            blocker = f"pid {holder.info.backend_pid} on gateway"
+            tab.shows(blocker, "alice", "FOR UPDATE", "accounts@accounts_pkey/1", within="tr:has-text('blocking 1')")
+            tab.shows("on node 4", update, within="tr:has-text('waiting'):has-text('priority')")
             tab.screenshot("transactions")
             tab.open("statements")
             tab.shows(update, "idle in transaction", re.compile(r"SELECT balance FROM accounts WHERE id = \D", re.I))
@@ -117,6 +119,8 @@ def other_pages(cluster, new_tab):
     lines = ["KV requests", "SQL statements", "KV p99", "SQL p50", "(?<!→ )virginia", "frankfurt → oregon"]
     expected = {
         "hot": ["/sql/"],
+        "tables": [re.compile(r"flotilla\.public\.accounts.*healthy.*KiB"), "eu, us", "application keys"],
+        "backups": ["nightly", "up to date", "succeeded"],
         "placement": [*DATACENTERS, "unevenly spread"],
         "jobs": ["accounts_by_balance", "succeeded"],
         "events?subject=schema": ["schema.created", "alice"],
@@ -156,7 +160,7 @@ def markup_on_a_phone(cluster, new_tab):
         tab.log_in("alice")
         for name in PAGES:
             tab.open("whatif?lose=node%3D7" if name == "whatif" else name)
-            if name not in ("hot", "transactions", "settings"):
+            if name not in ("hot", "transactions", "backups", "settings"):
                 tab.shows(f"/user/{MARKUP}\\x00\\xffw" if name == "ranges" else MARKUP)
             expect(tab.page.locator("main img")).to_have_count(0)
             tab.check_width()
@@ -195,6 +199,8 @@ def lost_quorum(cluster, new_tab):
     expected = {
         "overview": ["2 of 7 nodes", "unreachable", "last known"],
         "charts": ["latest point: 3", "frankfurt"],
+        "tables": ["with a replica on this node", "flotilla.public.accounts", "need attention"],
+        "backups": ["last known", "nightly"],
         "ranges": ["with a replica on this node", "/user/orders/"],
         "hot": ["last known", "/sql/"],
         "placement": ["last known", DATACENTERS[0]],

@@ -237,7 +237,7 @@ impl Cluster {
         let mut runner = JobRunner::new(jobs.clone(), RunnerConfig::default());
         let place = (store, Arc::clone(&self.world.directory));
         let engine = new_engine(router, jobs, events, Arc::default(), place, &mut runner, store.0);
-        self.world.set_scan_processor(store, engine.scan_processor());
+        self.world.set_sql_engine(store, engine.clone());
         self.world.executor.spawn(store, event_writer.run());
         self.world.executor.spawn(store, runner.run());
         Some(engine)

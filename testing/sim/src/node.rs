@@ -26,7 +26,6 @@ use flotilla_range::raftstore::{RaftStore, RaftStoreConfig, ShardSet, boot};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
-use flotilla_sql_lite::ScanProcessor;
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::keys;
@@ -214,7 +213,7 @@ pub(crate) struct Node {
     /// `None` in a cluster without a placement driver.
     pub(crate) services: Option<Services>,
     /// `None` unless the node runs a SQL engine.
-    pub(crate) scan_processor: Option<ScanProcessor>,
+    pub(crate) sql: Option<flotilla_sql_lite::Engine>,
     shards: Vec<ShardLoop>,
     pub(crate) hashes: BTreeMap<(RangeId, CheckId), ReplicaHash>,
     /// The newest descriptor of each range whose meta record this node still has to write.
@@ -436,7 +435,7 @@ impl Host {
             etcd: EtcdNode::new(self.store, router.clone(), outbox.clone(), etcd_config(seed, self.etcd)),
             router,
             services: None,
-            scan_processor: None,
+            sql: None,
             hashes: BTreeMap::new(),
             unpublished: Arc::default(),
             clock_monitor,

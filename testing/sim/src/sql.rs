@@ -10,18 +10,22 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use flotilla_kv::Router;
+use flotilla_kv::{Clock, Router};
 use flotilla_sql_lite::{
-    Client, Engine, EngineConfig, EngineServices, Output, Roles, STACK_BYTES, SpillDisk, SqlError,
+    ActivityQuery, Client, ClusterActivity, Engine, EngineConfig, EngineServices, Output, RemoteSessions, Roles,
+    STACK_BYTES, Signal, SignalOutcome, SpillDisk, SqlError,
 };
 use flotilla_system::events::EventLog;
 use flotilla_system::jobs::{JobRunner, Jobs};
 use flotilla_system::{RangeIds, auth};
 use flotilla_types::{Locality, StoreId};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either, join_all, select};
 use parking_lot::Mutex;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+
+use crate::runtime::control::Call;
+use crate::runtime::transport::Outbox;
 
 const MEMORY_BYTES: usize = 256 << 20;
 const SPILL_BYTES: usize = 256 << 20;
@@ -84,6 +88,36 @@ pub(crate) fn new_engine(
     let engine = Engine::new(services, config);
     engine.register_jobs(runner);
     engine
+}
+
+/// Collects the activity of all nodes over the simulated network. Signals reach only the sessions of the own node.
+pub(crate) struct OtherEngines {
+    pub(crate) store: StoreId,
+    pub(crate) outbox: Outbox,
+    pub(crate) directory: Arc<Mutex<BTreeMap<StoreId, Locality>>>,
+    pub(crate) clock: Arc<dyn Clock>,
+}
+
+impl RemoteSessions for OtherEngines {
+    fn signal(&self, _: i32, _: Signal) -> BoxFuture<'_, Result<SignalOutcome, SqlError>> {
+        Box::pin(std::future::ready(Ok(SignalOutcome::NotFound)))
+    }
+
+    fn collect(&self, query: ActivityQuery) -> BoxFuture<'_, ClusterActivity> {
+        let report = move |to: StoreId| async move {
+            let call = self.outbox.control(self.store, to, |responder| Call::Activity(query, responder));
+            match select(call, self.clock.sleep(Duration::from_secs(3))).await {
+                Either::Left((Ok(report), _)) => serde_json::from_slice(&report).expect("the report is malformed"),
+                _ => ClusterActivity::missing(format!("node {}: no response", to.0)),
+            }
+        };
+        let reports = join_all(Vec::from_iter(self.directory.lock().keys().copied().map(report)));
+        Box::pin(async move {
+            let mut all = ClusterActivity::default();
+            reports.await.into_iter().for_each(|report| all.merge(report));
+            all
+        })
+    }
 }
 
 /// A temporary file in memory, which checks that the engine accesses only the ranges that are in use.

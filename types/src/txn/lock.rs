@@ -5,11 +5,13 @@
 //! transaction commits, so the versions never contain uncommitted data.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{Seq, SeqRange, TxnMeta, is_ignored};
-use crate::{RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
+use crate::{Key, RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
 
 const VERSION: u8 = 4;
 
@@ -18,7 +20,7 @@ const VERSION: u8 = 4;
 pub const HISTORY_MAX: usize = 16 << 10;
 
 /// The strength of a lock, from weakest to strongest. The first four are PostgreSQL's row-level locks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Strength {
     /// `FOR KEY SHARE`: keeps the key from being deleted or locked exclusively. Others may still change its value.
     KeyShared,
@@ -94,6 +96,21 @@ impl Grants {
     pub fn remove_ignored(&mut self, ignored: &[SeqRange]) {
         self.0 = self.0.map(|seq| if is_ignored(ignored, seq) { NOT_GRANTED } else { seq });
     }
+}
+
+/// A transaction that waits for the lock of another one, as the leader of the key's range sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockWait {
+    /// The waiting transaction.
+    pub waiter: TxnId,
+    /// The transaction that holds the lock.
+    pub holder: TxnId,
+    /// The locked key, or the first one if the request waits for several locks of `holder` in one range.
+    pub key: Key,
+    /// For how long the waiter has waited for the present holders of the key.
+    pub time: Duration,
+    /// The requested strength, if the waiter is in the key's queue to lock an existing row ([`LockIf::Present`]).
+    pub row_lock: Option<Strength>,
 }
 
 /// The keys that a locking read locks.
@@ -346,7 +363,7 @@ mod tests {
     fn the_encoded_size_is_known_in_advance() {
         let txn = TxnMeta {
             id: TxnId([1; 16]),
-            anchor: crate::Key::new("anchor"),
+            anchor: Key::new("anchor"),
             anchored_at: Timestamp::ZERO,
             min_ts: Timestamp::ZERO,
             isolation: crate::Isolation::Serializable,

@@ -12,8 +12,10 @@ mod scan;
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 pub use conditional::{Compare, ConditionalOp, ConditionalTxn};
-pub use lock::{Grants, HISTORY_MAX, LockIf, LockOp, LockOptions, LockRecord, OwnValue, Strength};
+pub use lock::{Grants, HISTORY_MAX, LockIf, LockOp, LockOptions, LockRecord, LockWait, OwnValue, Strength};
 pub use one_phase::OnePhaseCommit;
 pub use record::{AbortCause, AbortedBy, InFlightWrite, Staged, TxnDedupRecord, TxnRecord, TxnStatus};
 pub use request::{
@@ -52,7 +54,7 @@ pub fn is_ignored(ignored: &[SeqRange], seq: Seq) -> bool {
 }
 
 /// The isolation level of a transaction (Adya 1999; docs/design/transactions.md, "Isolation").
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum Isolation {
     /// Each statement sees the data committed before that statement began.
     ReadCommitted,
@@ -65,7 +67,7 @@ pub enum Isolation {
 }
 
 /// The priority of a transaction, which decides who yields in a conflict.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub enum Priority {
     /// Yields to transactions of higher priority.
     Low,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum as _;
-use flotilla_client::json::field::{key_span, policy_span, span_text};
+use flotilla_client::json::field::{KEY_IDS, KeyFormat, key_span, policy_span, span_text};
 use flotilla_client::{Client, Error};
 use flotilla_proto::v1::{self, FailureDomain, LeaderMode};
 use flotilla_types::{GcTtl, keys, milliseconds};
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::args::{Encoding, Leaders, PolicyCommand, PolicyField, PolicyOptions, Survive};
 use crate::commands::etcd::warn_if_missing;
+use crate::commands::key_names::with_key_names;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, print_stderr};
 
@@ -44,7 +45,7 @@ pub(crate) async fn run(
         }
         PolicyCommand::Rm { span, etcd } => {
             let span = etcd.map_or_else(|| encoding.required_span(&span), |keyspace| Ok(keys::etcd_span(&keyspace)))?;
-            let (removed, span) = (client.delete_policy(&span).await?, span_text(&span));
+            let (removed, span) = (client.delete_policy(&span).await?, span_text(&span, KEY_IDS));
             output.result(&json!({ "span": span, "removed": removed }), || match removed {
                 true => format!("removed the policy of {span}"),
                 false => format!("no policy has exactly the span {span}; see `flotilla policy ls`"),
@@ -52,11 +53,13 @@ pub(crate) async fn run(
             return Ok(if removed { Outcome::Done } else { Outcome::Negative });
         }
     };
+    let both = |key_text: KeyFormat<'_>| policies.iter().map(|it| (object(it, key_text), row(it, key_text))).unzip();
+    let (objects, rows): (Vec<_>, Vec<_>) = with_key_names(client, both).await;
     if output.json {
-        policies.iter().try_for_each(|entry| output.result(&object(entry), String::new))?;
+        objects.iter().try_for_each(|object| output.result(object, String::new))?;
     } else {
         let header = ["span", "replicas", "non-voters", "survive", "leaders", "constraints", "gc-ttl", "unsatisfiable"];
-        output.list(&header, &policies.iter().map(row).collect::<Vec<_>>(), Vec::clone)?;
+        output.list(&header, &rows, Vec::clone)?;
     }
     Ok(Outcome::Done)
 }
@@ -132,14 +135,14 @@ const fn field_name(field: PolicyField) -> &'static str {
     }
 }
 
-fn object(entry: &v1::SpanPolicy) -> Value {
+fn object(entry: &v1::SpanPolicy, key_text: KeyFormat<'_>) -> Value {
     let policy = entry.policy.clone().unwrap_or_default();
     let leaders = policy.leaders.clone().unwrap_or_default();
     let minimums = |minimums: &[v1::ReplicaMinimum]| -> Value {
         minimums.iter().map(|minimum| json!({ "locality": minimum.locality, "count": minimum.count })).collect()
     };
     json!({
-        "span": policy_span(entry.span.as_ref()),
+        "span": policy_span(entry.span.as_ref(), key_text),
         "derived_spans": entry.derived_spans,
         "replicas": policy.replicas,
         "non_voters": policy.non_voters,
@@ -157,7 +160,7 @@ fn object(entry: &v1::SpanPolicy) -> Value {
     })
 }
 
-fn row(entry: &v1::SpanPolicy) -> Vec<String> {
+fn row(entry: &v1::SpanPolicy, key_text: KeyFormat<'_>) -> Vec<String> {
     let policy = entry.policy.clone().unwrap_or_default();
     let leaders = policy.leaders.clone().unwrap_or_default();
     let minimums = |minimums: &[v1::ReplicaMinimum]| -> Vec<String> {
@@ -173,7 +176,7 @@ fn row(entry: &v1::SpanPolicy) -> Vec<String> {
     ];
     let constraints = constraints.iter().filter(|(_, values)| !values.is_empty());
     let constraints: Vec<String> = constraints.map(|(name, values)| format!("{name} {}", values.join(" "))).collect();
-    let span = policy_span(entry.span.as_ref());
+    let span = policy_span(entry.span.as_ref(), key_text);
     vec![
         match entry.derived_spans {
             0 => span,

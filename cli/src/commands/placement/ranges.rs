@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_client::json::field::{key_span, key_text, span_text, whole};
+use flotilla_client::json::field::{KEY_IDS, KeyFormat, key_span, span_text, whole};
 use flotilla_client::{Client, Span, json};
 use flotilla_proto::v1::{self, SplitFinding};
 use flotilla_types::{Key, KeySpan, keys};
@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::split_keys::split_keys;
 use crate::args::Alphabet;
+use crate::commands::key_names::with_key_names;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, counted, print_stderr, size};
 use crate::progress;
@@ -17,13 +18,15 @@ use crate::progress;
 pub(crate) async fn hot(client: &Client, limit: u64, output: &mut Output<'_>) -> Result<(), Failure> {
     let ranges = client.hot_ranges(limit).await?;
     if output.json {
-        return ranges.iter().try_for_each(|range| output.result(&json::hot_range(range), String::new));
+        let objects = |key_text: KeyFormat<'_>| Vec::from_iter(ranges.iter().map(|it| json::hot_range(it, key_text)));
+        return with_key_names(client, objects).await.iter().try_for_each(|range| output.result(range, String::new));
     }
     let header = ["range", "start", "end", "leader", "requests/s", "written/s", "size", "split"];
-    output.list(&header, &ranges.iter().map(hot_row).collect::<Vec<_>>(), Vec::clone)
+    let rows = with_key_names(client, |key_text| Vec::from_iter(ranges.iter().map(|it| hot_row(it, key_text)))).await;
+    output.list(&header, &rows, Vec::clone)
 }
 
-fn hot_row(range: &v1::HotRange) -> Vec<String> {
+fn hot_row(range: &v1::HotRange, key_text: KeyFormat<'_>) -> Vec<String> {
     let span = key_span(&range.span.clone().unwrap_or_default());
     let key = range.key.clone().map(|key| format!(" {}", key_text(&Key::new(key)))).unwrap_or_default();
     vec![
@@ -53,10 +56,13 @@ const fn finding(finding: SplitFinding) -> Option<&'static str> {
 
 pub(crate) async fn scatter(client: &Client, span: &KeySpan, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let v1::ScatterResponse { ranges, skipped } = client.scatter(span).await?;
-    output.result(&json!({ "span": span_text(span), "ranges": ranges, "skipped": skipped }), || match skipped {
-        0 => format!("scattered {}", counted(ranges, "range")),
-        _ => format!("scattered {} of {}", ranges.saturating_sub(skipped), counted(ranges, "range")),
-    })?;
+    output.result(
+        &json!({ "span": span_text(span, KEY_IDS), "ranges": ranges, "skipped": skipped }),
+        || match skipped {
+            0 => format!("scattered {}", counted(ranges, "range")),
+            _ => format!("scattered {} of {}", ranges.saturating_sub(skipped), counted(ranges, "range")),
+        },
+    )?;
     Ok(report_skipped(skipped))
 }
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use flotilla_client::json::field::{is_settled, policy_span, whole};
+use flotilla_client::json::field::{KeyFormat, is_settled, policy_span, whole};
 use flotilla_client::{Client, json};
 use flotilla_proto::v1;
 
 use super::or_dash;
+use crate::commands::key_names::with_key_names;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, counted, size, table_text};
 
@@ -31,7 +32,9 @@ pub(super) async fn run(client: &Client, wait: bool, output: &mut Output<'_>) ->
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    output.result(&json::placement_status(&status), || text(&status))?;
+    let render = |key_text: KeyFormat<'_>| (json::placement_status(&status, key_text), text(&status, key_text));
+    let (object, text) = with_key_names(client, render).await;
+    output.result(&object, || text)?;
     if wait && !is_settled(&status) {
         let timeout = humantime::format_duration(client.timeout());
         return Err(Failure::Data(format!("placement has not settled after {timeout}: wait longer with --timeout")));
@@ -40,7 +43,7 @@ pub(super) async fn run(client: &Client, wait: bool, output: &mut Output<'_>) ->
 }
 
 /// Formats the summary, followed by the tables that have rows.
-fn text(status: &v1::PlacementStatusResponse) -> String {
+fn text(status: &v1::PlacementStatusResponse, key_text: KeyFormat<'_>) -> String {
     let ids = |ranges: &[u64]| ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let mut sections = vec![summary(status)];
     if !status.unavailable.is_empty() {
@@ -59,7 +62,8 @@ fn text(status: &v1::PlacementStatusResponse) -> String {
         sections.push(table_text(&["blocked", "ranges", "examples", "cause"], status.blocked.iter().map(row)));
     }
     if !status.unsatisfiable.is_empty() {
-        let row = |policy: &v1::UnsatisfiablePolicy| vec![policy_span(policy.span.as_ref()), policy.reason.clone()];
+        let row =
+            |policy: &v1::UnsatisfiablePolicy| vec![policy_span(policy.span.as_ref(), key_text), policy.reason.clone()];
         sections.push(table_text(&["unsatisfiable policy", "reason"], status.unsatisfiable.iter().map(row)));
     }
     sections.extend(status.follow_load_hints.iter().map(follow_load_hint));
@@ -233,6 +237,6 @@ default               too few nodes
 hint: node 2 forwards 70 requests/s to ranges that it could lead. To move their leaders there, run
 `flotilla policy set --default --leaders follow-load`. If they have a policy of their own, change that one:
 `flotilla policy ls` lists the spans, and `ALTER TABLE ... SET PLACEMENT POLICY` changes a table's.";
-        assert_eq!(text(&status), expected);
+        assert_eq!(text(&status, json::field::KEY_IDS), expected);
     }
 }

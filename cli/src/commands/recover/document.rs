@@ -3,24 +3,29 @@
 //! The cluster acts only on the field `encoded`. A checksum covers all fields, so that an edit of the others is
 //! rejected and not silently ignored.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
-use flotilla_client::json::field::{key_text, time};
+use flotilla_client::Client;
+use flotilla_client::json::field::{KeyFormat, time};
 use flotilla_proto::v1::{self, affected_transaction::Record};
 use flotilla_types::{Key, KeySpan, Timestamp, keys, stable_hash};
 use serde_json::{Value, json};
 
 use crate::args::Encoding;
 use crate::commands::cluster::cell;
+use crate::commands::key_names::with_key_names;
 use crate::failure::Failure;
 use crate::output::{counted, table_text};
 
 /// Maximum number of rows in each table of the summary.
 const ROWS_MAX: usize = 50;
+const SPANS_PER_REQUEST: usize = 100;
+const TABLES: KeySpan = KeySpan { start: keys::SQL_TABLES, end: keys::COORDINATION };
 
 /// What the loss of writes means in each keyspace that applications do not write directly.
 const CONSEQUENCES: [(KeySpan, &str); 4] = [
@@ -45,21 +50,27 @@ const CONSEQUENCES: [(KeySpan, &str); 4] = [
 pub(super) struct PlanDocument(Value);
 
 impl PlanDocument {
-    pub(super) fn new(plan: &v1::RecoveryPlan) -> Self {
-        let mut document = json!({
+    /// Describes `plan`, with the names of the affected SQL objects as far as the cluster still knows them.
+    pub(super) async fn new(client: &Client, plan: &v1::RecoveryPlan) -> Self {
+        let contents = sql_contents(client, &plan.ranges).await;
+        let mut document = with_key_names(client, |key_text| Self::render(plan, &contents, key_text)).await;
+        document["checksum"] = checksum(&document).into();
+        Self(document)
+    }
+
+    fn render(plan: &v1::RecoveryPlan, contents: &Contents, key_text: KeyFormat<'_>) -> Value {
+        json!({
             "plan": plan.id,
             "cluster": Encoding::HEX.show(&plan.cluster_id),
             "removed_nodes": plan.removed_node_ids,
             "surviving_nodes": plan.surviving_node_ids,
-            "spans": Vec::from_iter(plan.ranges.iter().map(range_object)),
-            "transactions": Vec::from_iter(plan.transactions.iter().map(transaction_object)),
+            "spans": Vec::from_iter(plan.ranges.iter().map(|range| range_object(range, contents, key_text))),
+            "transactions": Vec::from_iter(plan.transactions.iter().map(|txn| transaction_object(txn, key_text))),
             "transactions_total": plan.transactions_total,
             "warnings": warnings(&plan.ranges),
             "encoded": Encoding::BASE64.show(&plan.encoded),
             "checksum": null,
-        });
-        document["checksum"] = checksum(&document).into();
-        Self(document)
+        })
     }
 
     pub(super) fn load(path: &Path) -> Result<Self, Failure> {
@@ -102,7 +113,7 @@ impl PlanDocument {
                 "plan {plan} for cluster {cluster}\nnodes removed for good: {removed}\nnodes that restart: {surviving}"
             ),
             format!("{} may have lost writes", counted(spans, "span"))
-                + &self.table("spans", &["start", "end", "node", "source", "loss"]),
+                + &self.table("spans", &["start", "end", "node", "source", "loss", "contents"]),
             format!("{} may be applied only in part", counted(transactions.unwrap_or(0), "known transaction"))
                 + &self.table("transactions", &["transaction", "anchor", "record", "outcome"]),
             self.list("warnings").iter().map(|warning| format!("warning: {}\n", cell(warning))).collect(),
@@ -135,7 +146,7 @@ fn key_span(span: Option<&v1::KeySpan>) -> KeySpan {
     KeySpan { start: Key::new(start), end: end.map_or(Key::MAX, Key::new) }
 }
 
-fn span_object(span: Option<&v1::KeySpan>) -> Value {
+fn span_object(span: Option<&v1::KeySpan>, key_text: KeyFormat<'_>) -> Value {
     let KeySpan { start, end } = key_span(span);
     let hex = |key: &Key| Encoding::HEX.show(key.as_bytes());
     json!({ "start": key_text(&start), "end": key_text(&end), "start_hex": hex(&start), "end_hex": hex(&end) })
@@ -145,7 +156,43 @@ fn is_addressing(range: &v1::RecoveredRange) -> bool {
     key_span(range.span.as_ref()).end <= keys::SYSTEM
 }
 
-fn range_object(range: &v1::RecoveredRange) -> Value {
+/// The SQL objects in each span that has keys of tables.
+type Contents = BTreeMap<KeySpan, v1::SpanContents>;
+
+async fn sql_contents(client: &Client, ranges: &[v1::RecoveredRange]) -> Contents {
+    let spans = ranges.iter().map(|range| key_span(range.span.as_ref()));
+    let mut contents = Contents::new();
+    for spans in Vec::from_iter(spans.filter(|span| span.overlaps(&TABLES))).chunks(SPANS_PER_REQUEST) {
+        let Ok(described) = client.describe_keys(&[], spans).await else { break };
+        contents.extend(spans.iter().cloned().zip(described.spans));
+    }
+    contents
+}
+
+/// Lists what `span` holds: its keyspaces, and the names of its SQL objects.
+fn contents_of(span: &KeySpan, contents: &Contents) -> Vec<String> {
+    let etcd = keys::etcd_parts(&span.start).map(|(name, _)| name).filter(|name| keys::etcd_span(name).covers(span));
+    let tables = match contents.get(span) {
+        Some(v1::SpanContents { objects, total }) if *total > 0 => {
+            let more = total.checked_sub(objects.len() as u64).filter(|more| *more > 0);
+            objects.iter().cloned().chain(more.map(|more| format!("{more} more"))).collect()
+        }
+        _ => vec!["no known SQL table".to_owned()],
+    };
+    let parts = [
+        (keys::SYSTEM, vec!["system records".to_owned()]),
+        (keys::SQL, vec!["SQL catalog".to_owned()]),
+        (keys::SQL_TABLES, tables),
+        (keys::COORDINATION, vec!["locks, queues and topics".to_owned()]),
+        (keys::ETCD, vec![etcd.map_or_else(|| "etcd keyspaces".to_owned(), |name| format!("etcd:{name}"))]),
+        (keys::USER, vec!["application keys".to_owned()]),
+    ];
+    let ends = Vec::from_iter(parts.iter().skip(1).map(|(start, _)| start.clone()).chain([Key::MAX]));
+    let inside = parts.into_iter().zip(ends).filter(|((start, _), end)| *start < span.end && span.start < *end);
+    inside.flat_map(|((_, names), _)| names).collect()
+}
+
+fn range_object(range: &v1::RecoveredRange, contents: &Contents, key_text: KeyFormat<'_>) -> Value {
     let source = range.source.as_ref();
     let complete_until = source.and_then(|source| source.complete_until).map(Timestamp::from);
     let loss = match (source, complete_until) {
@@ -155,7 +202,8 @@ fn range_object(range: &v1::RecoveredRange) -> Value {
         (_, Some(until)) => format!("writes after {}", time(until.wall)),
         (_, None) => "writes of any age".to_owned(),
     };
-    let mut object = span_object(range.span.as_ref());
+    let mut object = span_object(range.span.as_ref(), key_text);
+    object["contents"] = json!(contents_of(&key_span(range.span.as_ref()), contents));
     object["new_range"] = json!(range.range_id);
     object["node"] = json!(range.node_id);
     object["source"] = json!(source.map(|source| format!("r{}", source.range_id)));
@@ -165,7 +213,7 @@ fn range_object(range: &v1::RecoveredRange) -> Value {
     object
 }
 
-fn transaction_object(txn: &v1::AffectedTransaction) -> Value {
+fn transaction_object(txn: &v1::AffectedTransaction, key_text: KeyFormat<'_>) -> Value {
     let (record, outcome) = match txn.record() {
         Record::Committed => ("committed", "commits, but may have lost writes"),
         Record::Staging => ("staging", "ambiguous: commits if all its intents remain"),
@@ -177,7 +225,7 @@ fn transaction_object(txn: &v1::AffectedTransaction) -> Value {
         "anchor": key_text(&Key::new(txn.anchor.clone())),
         "record": record,
         "outcome": outcome,
-        "spans": Vec::from_iter(txn.spans.iter().map(Some).map(span_object)),
+        "spans": Vec::from_iter(txn.spans.iter().map(|span| span_object(Some(span), key_text))),
     })
 }
 

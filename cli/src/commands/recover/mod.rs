@@ -24,7 +24,7 @@ const NEXT_STEPS: &str = "next steps:
 pub(crate) async fn run(client: &Client, command: RecoverCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     match command {
         RecoverCommand::Plan { remove, output: file } => {
-            let plan = PlanDocument::new(&client.plan_recovery(&remove).await?);
+            let plan = PlanDocument::new(client, &client.plan_recovery(&remove).await?).await;
             file.as_deref().map_or(Ok(()), |file| plan.save(file))?;
             let next = match file {
                 Some(file) => format!("stop all gateways and run `flotilla recover apply {}`", file.display()),

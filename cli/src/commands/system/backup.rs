@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_client::json::field::time;
-use flotilla_client::{BackupKind, Client, RestoreOptions, RestoreTarget, ScheduleOptions};
+use flotilla_client::{BackupKind, Client, RestoreOptions, RestoreTarget, ScheduleOptions, json};
 use flotilla_proto::v1::{self, JobState};
 use flotilla_types::{CLOSED_TIMESTAMP_LAG, Timestamp};
 use serde_json::{Value, json};
@@ -72,7 +72,7 @@ async fn report_job(
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     let print_state = |job: &v1::Job, output: &mut Output<'_>| {
-        let mut object = flotilla_client::json::job(job);
+        let mut object = json::job(job);
         if let Some(as_of) = as_of {
             object["as_of"] = time(as_of.wall).into();
         }
@@ -152,30 +152,6 @@ async fn schedule(client: &Client, command: ScheduleCommand, output: &mut Output
             return Ok(Outcome::of(removed));
         }
     };
-    list(output, &SCHEDULE_COLUMNS, &schedules.iter().map(schedule_object).collect::<Vec<_>>())?;
+    list(output, &SCHEDULE_COLUMNS, &schedules.iter().map(json::backup_schedule).collect::<Vec<_>>())?;
     Ok(Outcome::Done)
-}
-
-fn schedule_object(schedule: &v1::BackupSchedule) -> Value {
-    json!({
-        "schedule": schedule.name,
-        "url": schedule.url,
-        "key_file": schedule.key_file,
-        "every": interval(schedule.interval_ms),
-        "full_every": interval(schedule.full_interval_ms),
-        "retain": interval(schedule.retention_ms),
-        "last_backup": schedule.last_backup.map(|end| time(end.wall)),
-        "last_job": schedule.last_job_id,
-        "next_run": time(schedule.next_run),
-        "overdue": schedule.overdue,
-    })
-}
-
-/// Formats an interval. Whole days stay days, which `humantime` would convert to months of 30.44 days.
-fn interval(milliseconds: u64) -> String {
-    let day = flotilla_types::milliseconds(DAY);
-    match milliseconds % day {
-        0 => format!("{}d", milliseconds / day),
-        _ => humantime::format_duration(Duration::from_millis(milliseconds)).to_string(),
-    }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use flotilla_client::args::password;
-use flotilla_client::json::field::{key_span, span_text};
+use flotilla_client::json::field::{KEY_IDS, key_span, span_text};
 use flotilla_client::{Access, Client, NewUser, Password, Span};
 use flotilla_proto::v1;
 use flotilla_types::{KeySpan, keys};
@@ -184,7 +184,7 @@ fn parse(Privilege { access, prefix, start, end, etcd, encoding, .. }: &Privileg
         Access::Write => "write",
         Access::ReadWrite => "read,write",
     };
-    Ok((span, format!("{access} on {}", span_text(&logical))))
+    Ok((span, format!("{access} on {}", span_text(&logical, KEY_IDS))))
 }
 
 fn report(output: &mut Output<'_>, changed: bool, done: String, unchanged: String) -> Result<(), Failure> {
@@ -225,7 +225,7 @@ fn effective_object(user: &v1::Role) -> Value {
 
 fn object(role: &v1::Role) -> Value {
     let spans = |spans: &[v1::KeySpan]| -> Vec<String> {
-        spans.iter().map(key_span).collect::<BTreeSet<_>>().iter().map(span_text).collect()
+        spans.iter().map(key_span).collect::<BTreeSet<_>>().iter().map(|span| span_text(span, KEY_IDS)).collect()
     };
     json!({
         "name": role.name,

@@ -613,6 +613,7 @@ impl Router {
         if response.is_ok() {
             self.record_served(store, descriptor, duration);
         }
+        trace::times::record_attempt((started, started + duration), &response, || shared.transport.round_trip(store));
         let span = attempt.span.take();
         trace::record_attempt(Attempt { range: descriptor.range, store, duration }, span, response.as_ref().err());
         response.iter().for_each(|reply| trace::record_reply(&reply.reply));
@@ -676,9 +677,11 @@ impl Router {
 
     /// Sleeps for `time`, or until `deadline` if that comes first.
     pub(crate) async fn pause(&self, time: Duration, deadline: Duration) {
-        let left = deadline.saturating_sub(self.shared.clock.mono());
-        trace::record_backoff(time.min(left));
-        self.shared.clock.sleep(time.min(left)).await;
+        let now = self.shared.clock.mono();
+        let time = time.min(deadline.saturating_sub(now));
+        trace::record_backoff(time);
+        self.shared.clock.sleep(time).await;
+        trace::times::record_pause(now, now + time, |times| &mut times.retries);
     }
 
     /// Returns a new backoff with the configured minimum and maximum delay.

@@ -1,35 +1,34 @@
-//! Introspection for `flotilla txn ls`: the transactions open at this gateway, and the lock waits in the ranges that
-//! this node leads.
+//! Introspection for `flotilla txn ls`: the transactions open at this gateway.
 //!
 //! A transaction is listed from its first operation until its `Txn` is dropped. That includes one-shots across ranges,
 //! which can wait for locks as long as any other transaction. One-shots within one range have no coordinator and are
 //! not listed.
-//!
-//! Lock waits are derived from recent pushes, because a waiting request pushes the lock holder repeatedly. A wait may
-//! therefore be listed briefly after it has ended. Non-transactional requests are not listed.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use dashmap::DashMap;
-use flotilla_types::{Isolation, Key, Priority, PushResult, PushTxn, Timestamp, TxnId};
+use flotilla_types::{Account, Isolation, Key, Priority, Timestamp, TxnId};
 use metrics::{Gauge, gauge};
-use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
+use serde::{Deserialize, Serialize};
 
 use super::heartbeat::Heartbeat;
-use crate::KvError;
 
 /// Maximum number of locked keys listed per transaction.
 const LOCKS_LISTED: usize = 4;
-/// How long a wait stays listed after its last push. Must exceed the interval between pushes.
-const WAIT_TTL: Duration = Duration::from_secs(1);
-/// Maximum number of tracked waits, about a megabyte. Further waits are not listed.
-const WAITS_MAX: usize = 4096;
+
+/// What a transaction belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum TxnOwner {
+    /// The SQL session with this process id.
+    Session(i32),
+    /// The job with this id.
+    Job(u64),
+}
 
 /// An open transaction, as seen by its gateway.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenTxn {
     /// The transaction id.
     pub id: TxnId,
@@ -47,26 +46,20 @@ pub struct OpenTxn {
     pub first_locks: Vec<Key>,
     /// Whether the transaction has been aborted but not yet closed by its client.
     pub aborted: bool,
+    /// Identifies the user on whose behalf it runs.
+    pub account: Account,
+    /// `None` if it belongs to a client of another interface than SQL, or to a task of the node.
+    pub owner: Option<TxnOwner>,
 }
 
-/// A transaction that is waiting for another transaction's lock.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LockWait {
-    /// The waiting transaction.
-    pub waiter: TxnId,
-    /// The transaction that holds the lock.
-    pub holder: TxnId,
-    /// The locked key, or the first one if the request waits for several in one range.
-    pub key: Key,
-    /// The time since the waiter's first push.
-    pub time: Duration,
-}
-
+#[derive(Clone)]
 struct Listed {
     /// The clock reading of the first operation.
     began: Timestamp,
     isolation: Isolation,
     priority: Priority,
+    account: Account,
+    owner: Option<TxnOwner>,
     heartbeat: Arc<Heartbeat>,
 }
 
@@ -89,12 +82,12 @@ impl Registry {
     pub(crate) fn insert(
         &self,
         id: TxnId,
-        isolation: Isolation,
-        priority: Priority,
+        (isolation, priority): (Isolation, Priority),
+        (account, owner): (Account, Option<TxnOwner>),
         heartbeat: &Arc<Heartbeat>,
         began: Timestamp,
     ) {
-        self.open.insert(id, Listed { began, isolation, priority, heartbeat: Arc::clone(heartbeat) });
+        self.open.insert(id, Listed { began, isolation, priority, account, owner, heartbeat: Arc::clone(heartbeat) });
     }
 
     pub(crate) fn remove(&self, id: TxnId) {
@@ -104,22 +97,23 @@ impl Registry {
     /// Returns the `max` oldest transactions, oldest first. Never holds a map shard lock while taking a transaction's
     /// lock.
     pub(crate) fn oldest(&self, max: usize, now: Timestamp) -> Vec<OpenTxn> {
-        let entries = self.open.iter().map(|entry| {
-            let Listed { began, isolation, priority, heartbeat } = entry.value();
-            (*began, *entry.key(), *isolation, *priority, Arc::clone(heartbeat))
-        });
-        let mut all: Vec<_> = entries.collect();
-        all.sort_unstable_by_key(|(began, id, ..)| (*began, *id));
+        let mut all: Vec<_> = self.open.iter().map(|entry| (*entry.key(), entry.value().clone())).collect();
+        all.sort_unstable_by_key(|(id, listed)| (listed.began, *id));
         all.truncate(max);
-        let open = all.into_iter().map(|(began, id, isolation, priority, heartbeat)| {
+        let open = all.into_iter().map(|(id, Listed { began, isolation, priority, account, owner, heartbeat })| {
             let (locks, first_locks) = {
                 let locks = heartbeat.locks();
                 (locks.count(), locks.keys().iter().take(LOCKS_LISTED).cloned().collect())
             };
             let (age, anchor, aborted) = (now.since(began), heartbeat.anchor(), heartbeat.is_aborted());
-            OpenTxn { id, age, isolation, priority, anchor, locks, first_locks, aborted }
+            OpenTxn { id, age, isolation, priority, anchor, locks, first_locks, aborted, account, owner }
         });
         open.collect()
+    }
+
+    /// Implements `Router::transaction_owners`.
+    pub(crate) fn owners(&self) -> Vec<(TxnId, TxnOwner, bool)> {
+        self.open.iter().filter_map(|it| Some((*it.key(), it.owner?, it.heartbeat.meta().is_some()))).collect()
     }
 
     /// Returns the number of open transactions.
@@ -151,116 +145,5 @@ impl Registry {
         });
         let holders = all.filter(|(locks, _)| *locks > 0);
         holders.fold((0, Duration::ZERO), |(sum, oldest), (locks, age)| (sum + locks, oldest.max(age)))
-    }
-}
-
-/// The lock waits that recent pushes have revealed.
-#[derive(Default)]
-pub(crate) struct Waits {
-    /// The times of the first and the last push of each wait.
-    known: Mutex<BTreeMap<Edge, (Duration, Duration)>>,
-}
-
-/// A wait-for edge: waiter, holder and key.
-type Edge = (TxnId, TxnId, Key);
-
-impl Waits {
-    /// Records a push and returns its edge, or `None` if the pusher is not a transaction.
-    pub(crate) fn record_push(&self, push: &PushTxn, keys: &[Key], mono: Duration) -> Option<Edge> {
-        let edge = (push.pusher.as_ref()?.id, push.pushee.id, keys.first()?.clone());
-        let mut known = self.known.lock();
-        if known.len() >= WAITS_MAX && !known.contains_key(&edge) {
-            known.retain(|_, (_, last)| *last + WAIT_TTL > mono);
-        }
-        if known.len() < WAITS_MAX || known.contains_key(&edge) {
-            let (first, last) = known.entry(edge.clone()).or_insert((mono, mono));
-            if *last + WAIT_TTL <= mono {
-                *first = mono;
-            }
-            *last = mono;
-        }
-        Some(edge)
-    }
-
-    /// Removes the wait, unless the push failed or the pusher has to keep waiting.
-    pub(crate) fn record_result(&self, edge: &Edge, result: &Result<PushResult, KvError>) {
-        if !matches!(result, Ok(PushResult::Waiting { .. }) | Err(_)) {
-            self.known.lock().remove(edge);
-        }
-    }
-
-    pub(crate) fn list(&self, mono: Duration) -> Vec<LockWait> {
-        let mut known = self.known.lock();
-        known.retain(|_, (_, last)| *last + WAIT_TTL > mono);
-        let wait = |((waiter, holder, key), (first, _)): (&Edge, &(Duration, Duration))| LockWait {
-            waiter: *waiter,
-            holder: *holder,
-            key: key.clone(),
-            time: mono.saturating_sub(*first),
-        };
-        known.iter().map(wait).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use flotilla_types::{PushKind, RequestId, TxnMeta, keys};
-
-    use super::*;
-
-    fn meta(n: u8) -> TxnMeta {
-        TxnMeta {
-            id: TxnId([n; 16]),
-            anchor: keys::user(&[n]),
-            anchored_at: Timestamp::from_wall(1),
-            min_ts: Timestamp::from_wall(1),
-            isolation: Isolation::default(),
-            priority: Priority::default(),
-            commit_id: RequestId([n; 16]),
-            gateway: flotilla_types::GatewayId::UNKNOWN,
-        }
-    }
-
-    fn push(pusher: Option<u8>, pushee: u8) -> PushTxn {
-        PushTxn {
-            pushee: meta(pushee),
-            kind: PushKind::End,
-            pusher: pusher.map(meta),
-            priority: Priority::Normal,
-            lock_acquired_at: Timestamp::ZERO,
-            force: false,
-        }
-    }
-
-    fn at(ms: u64) -> Duration {
-        Duration::from_millis(ms)
-    }
-
-    #[test]
-    fn wait_is_listed_until_it_ends_or_expires() {
-        let (waits, key) = (Waits::default(), [keys::user(b"k")]);
-        assert_eq!(waits.record_push(&push(None, 2), &key, at(0)), None, "the pusher is not a transaction");
-        let edge = waits.record_push(&push(Some(1), 2), &key, at(0)).unwrap();
-        waits.record_result(&edge, &Ok(PushResult::Waiting { waits_for: vec![], is_staged: false }));
-        waits.record_push(&push(Some(1), 2), &key, at(900));
-        let listed = waits.list(at(1500));
-        let wait = LockWait { waiter: TxnId([1; 16]), holder: TxnId([2; 16]), key: key[0].clone(), time: at(1500) };
-        assert_eq!(listed, [wait]);
-        waits.record_result(&edge, &Ok(PushResult::Passed));
-        assert_eq!(waits.list(at(1500)), []);
-        waits.record_push(&push(Some(1), 2), &key, at(2000));
-        assert_eq!(waits.list(at(3000)), [], "the last push was a second ago");
-    }
-
-    #[test]
-    fn waits_are_bounded_and_expired_ones_are_evicted() {
-        let waits = Waits::default();
-        let key = |n: usize| [keys::user(&n.to_be_bytes())];
-        for n in 0..=WAITS_MAX {
-            waits.record_push(&push(Some(1), 2), &key(n), at(0));
-        }
-        assert_eq!(waits.list(at(0)).len(), WAITS_MAX);
-        waits.record_push(&push(Some(1), 2), &key(WAITS_MAX), at(1000));
-        assert_eq!(waits.list(at(1000)).len(), 1);
     }
 }

@@ -43,15 +43,7 @@ impl Router {
     /// # Errors
     /// See [`KvError`]. The push can be retried.
     pub fn push(&self, push: PushTxn, keys: Vec<Key>) -> BoxFuture<'_, Result<PushResult, KvError>> {
-        Box::pin(async move {
-            let waits = &self.shared.waits;
-            let edge = waits.record_push(&push, &keys, self.shared.clock.mono());
-            let result = self.push_and_resolve(push, keys).await;
-            if let Some(edge) = edge {
-                waits.record_result(&edge, &result);
-            }
-            result
-        })
+        Box::pin(self.push_and_resolve(push, keys))
     }
 
     async fn push_and_resolve(&self, push: PushTxn, keys: Vec<Key>) -> Result<PushResult, KvError> {

@@ -58,11 +58,9 @@ export function staleNotice({ data, age_ms, error }, subject = "data") {
 
 export const lastKnown = (response, render) => [staleNotice(response), response.data && render(response.data)];
 
-/** Names the nodes that a cluster-wide list does not cover. */
+/** Names the nodes and gateways that a cluster-wide list does not cover. */
 export function missingNotice(missing) {
-  const nodesWith = (error) => missing.filter((entry) => entry.error === error).map((entry) => `node ${entry.node}`);
-  const errors = [...new Set(missing.map(({ error }) => `${nodesWith(error).join(", ")}: ${error}`))];
-  return errors.length > 0 && notice("Some nodes did not respond, so this page is incomplete", ...errors);
+  return missing.length > 0 && notice("Some nodes did not respond, so this page is incomplete", ...missing);
 }
 
 export function href(page, parameters = {}) {

@@ -7,6 +7,7 @@ import { get, post } from "./api.js";
 import { code, href, notice, state } from "./components.js";
 import { h, patch } from "./dom.js";
 import { timeOfDay } from "./format.js";
+import * as backups from "./pages/backups.js";
 import * as charts from "./pages/charts.js";
 import * as events from "./pages/events.js";
 import * as hot from "./pages/hot.js";
@@ -17,10 +18,25 @@ import * as placement from "./pages/placement.js";
 import * as ranges from "./pages/ranges.js";
 import * as settings from "./pages/settings.js";
 import * as statements from "./pages/statements.js";
+import * as tables from "./pages/tables.js";
 import * as transactions from "./pages/transactions.js";
 import * as whatif from "./pages/whatif.js";
 
-const PAGES = { overview, charts, ranges, hot, placement, whatif, transactions, statements, jobs, events, settings };
+const PAGES = {
+  overview,
+  charts,
+  tables,
+  ranges,
+  hot,
+  placement,
+  whatif,
+  transactions,
+  statements,
+  jobs,
+  backups,
+  events,
+  settings,
+};
 const REFRESH_MS = 5000;
 
 /** What is on the screen: `route`, `cluster`, `data`, the time `updated`, and `clusterError` or `pageError`. */

@@ -221,7 +221,7 @@ mod tests {
     }
 
     fn response(reply: Reply) -> RangeReply {
-        RangeReply { timestamp: Timestamp::ZERO, reply }
+        RangeReply::new(Timestamp::ZERO, reply)
     }
 
     fn read(bytes: usize) -> RangeReply {

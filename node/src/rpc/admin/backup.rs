@@ -197,7 +197,7 @@ fn backup_message(id: BackupId, manifest: Result<Manifest, SystemError>) -> v1::
     }
 }
 
-fn schedule_message(name: String, schedule: Schedule, now: u64) -> v1::BackupSchedule {
+pub(crate) fn schedule_message(name: String, schedule: Schedule, now: u64) -> v1::BackupSchedule {
     v1::BackupSchedule {
         name,
         overdue: schedule.is_overdue(now),

@@ -1,12 +1,18 @@
 //! Conversions from domain types to the messages of the `Admin` service.
 
+use std::cmp::Reverse;
+
 use bytes::Bytes;
-use flotilla_kv::{LockWait, OpenTxn, Router};
+use flotilla_kv::TxnOwner;
 use flotilla_placement::Membership;
 use flotilla_proto::v1;
-use flotilla_types::{Key, NodeId, RangeDescriptor, ReplicaDescriptor, ReplicaHash, milliseconds};
+use flotilla_sql_lite::{ClusterActivity, ListedTransaction};
+use flotilla_types::{Key, LockWait, NodeId, RangeDescriptor, ReplicaDescriptor, ReplicaHash, milliseconds};
 
 use crate::rpc::context::{NodeView, ReplicaView};
+
+/// Maximum size of each list in a `TransactionsResponse`, so that both fit into gRPC's default limit of 4 MiB.
+const LIST_BYTES_MAX: usize = 1900 << 10;
 
 pub(crate) fn node(node: NodeView) -> v1::Node {
     v1::Node {
@@ -56,35 +62,62 @@ pub(crate) fn hash(replica: &ReplicaDescriptor, hash: Result<ReplicaHash, String
     }
 }
 
-/// Lists the `max` oldest transactions that `router` coordinates, and the lock waits that it knows of.
-pub(crate) fn transactions(router: &Router, node_id: u64, max: usize) -> v1::TransactionsResponse {
-    let (open, transactions) = router.open_transactions(max);
+/// Lists the `max` oldest transactions and the longest lock waits of `activity`, as far as they fit into a message.
+pub(crate) fn transactions(activity: &ClusterActivity, max: usize) -> v1::TransactionsResponse {
+    let mut waits = Vec::from_iter(&activity.waits);
+    waits.sort_by_key(|wait| Reverse(wait.time));
     v1::TransactionsResponse {
-        node_id,
-        transactions: transactions.into_iter().map(transaction).collect(),
-        waits: router.lock_waits().into_iter().map(lock_wait).collect(),
-        open: open as u64,
+        transactions: within_size(activity.transactions.iter().take(max).map(|listed| transaction(listed, activity))),
+        waits: within_size(waits.into_iter().map(lock_wait)),
+        open: activity.open as u64,
+        missing: activity.missing.clone(),
+        ..v1::TransactionsResponse::default()
     }
 }
 
-pub(crate) fn transaction(txn: OpenTxn) -> v1::OpenTransaction {
+fn within_size<M: prost::Message>(messages: impl Iterator<Item = M>) -> Vec<M> {
+    let mut bytes = 0;
+    let fits = |message: &M| {
+        bytes += message.encoded_len();
+        bytes <= LIST_BYTES_MAX
+    };
+    messages.take_while(fits).collect()
+}
+
+fn transaction(listed: &ListedTransaction, activity: &ClusterActivity) -> v1::OpenTransaction {
+    let ListedTransaction { node, process, user, txn } = listed;
+    let (session, job_id) = match txn.owner {
+        Some(TxnOwner::Session(process_id)) => (activity.session(process_id), None),
+        Some(TxnOwner::Job(id)) => (None, Some(id)),
+        None => (None, None),
+    };
     v1::OpenTransaction {
         txn_id: Bytes::copy_from_slice(&txn.id.0),
         age_ms: milliseconds(txn.age),
         isolation: v1::Isolation::from(txn.isolation).into(),
         priority: v1::Priority::from(txn.priority).into(),
         locks: txn.locks as u64,
-        first_locks: txn.first_locks.into_iter().map(Key::into_bytes).collect(),
-        anchor: txn.anchor.map(Key::into_bytes),
+        first_locks: txn.first_locks.iter().cloned().map(Key::into_bytes).collect(),
+        anchor: txn.anchor.clone().map(Key::into_bytes),
         aborted: txn.aborted,
+        node_id: node.0,
+        process: process.clone(),
+        user: session.map_or(user, |session| &session.user).clone(),
+        session: session.map(|session| v1::TransactionSession {
+            pid: session.process_id,
+            application: session.application.clone(),
+            state: session.state.clone(),
+            statement: session.statement.clone(),
+        }),
+        job_id,
     }
 }
 
-pub(crate) fn lock_wait(wait: LockWait) -> v1::LockWait {
+fn lock_wait(wait: &LockWait) -> v1::LockWait {
     v1::LockWait {
         waiter: Bytes::copy_from_slice(&wait.waiter.0),
         holder: Bytes::copy_from_slice(&wait.holder.0),
-        key: wait.key.into_bytes(),
+        key: wait.key.clone().into_bytes(),
         waiting_ms: milliseconds(wait.time),
     }
 }

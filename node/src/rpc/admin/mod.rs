@@ -15,10 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flotilla_client::json::field::key_span;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Membership;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, admin_server::Admin};
+use flotilla_sql_lite::{ActivityQuery, Engine};
 use flotilla_system::events::Event;
 use flotilla_system::policies;
 use flotilla_system::settings::Assignment;
@@ -28,9 +30,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::admission::Admission;
+use super::admission::{Admission, not_serving};
 use super::context::{InitError, NodeContext, NodeView, ReplicaView};
-use super::status::{error_status, kv_status, system_status};
+use super::status::{error_status, internal, kv_status, system_status};
 use crate::auth::audit;
 
 /// Number of ranges per message of a listing, which is about 200 KiB.
@@ -42,9 +44,13 @@ const CHECK_ATTEMPTS: usize = 4;
 /// Time limit for the first hash of a range. A store hashes the concurrent ranges one after another and at a limited
 /// rate, so each gets enough for 1 GiB on a busy store, even if periodic checks take half of that rate.
 const HASH_TIMEOUT: Duration = Duration::from_secs(300 * CHECK_CONCURRENCY as u64);
-/// Number of transactions listed if the client sets no limit. `TRANSACTIONS_MAX` keeps the response to a few MB.
+/// Number of transactions listed if the client sets no limit.
 const TRANSACTIONS_DEFAULT: usize = 1000;
 const TRANSACTIONS_MAX: usize = 10_000;
+/// The limits of `DescribeKeys`.
+const DESCRIBED_KEYS_MAX: usize = 1000;
+const DESCRIBED_SPANS_MAX: usize = 100;
+const SPAN_OBJECTS_MAX: usize = 100;
 /// Number of messages buffered in a response stream.
 const STREAM_BUFFER: usize = 2;
 /// Maximum wait for another node's statistics. They are omitted if the node does not respond in time.
@@ -279,13 +285,41 @@ impl Admin for AdminService {
     }
 
     async fn transactions(&self, request: Request<v1::TransactionsRequest>) -> RpcResult<v1::TransactionsResponse> {
-        let admitted = self.admission.admit_admin(&request)?;
-        let max = match request.into_inner().transactions_max {
+        let _admitted = self.admission.admit_admin(&request)?;
+        let (v1::TransactionsRequest { transactions_max, whole_cluster }, context) =
+            (request.into_inner(), &self.admission.context);
+        let max = match transactions_max {
             0 => TRANSACTIONS_DEFAULT,
             limit => usize::try_from(limit).unwrap_or(usize::MAX).min(TRANSACTIONS_MAX),
         };
-        let node_id = self.admission.context.identity().map_or(0, |(_, node)| node.0);
-        Ok(Response::new(convert::transactions(&admitted.router, node_id, max)))
+        let query = ActivityQuery { transactions: max, ..ActivityQuery::SESSIONS };
+        let listed = match whole_cluster {
+            true => convert::transactions(&self.sql_engine()?.collect_activity(query).await.activity, max),
+            false => convert::transactions(&context.own_activity(query).await, max),
+        };
+        let node_id = context.identity().map_or(0, |(_, node)| node.0);
+        Ok(Response::new(v1::TransactionsResponse { node_id, whole_cluster, ..listed }))
+    }
+
+    async fn describe_keys(&self, request: Request<v1::DescribeKeysRequest>) -> RpcResult<v1::DescribeKeysResponse> {
+        let _admitted = self.admission.admit_admin(&request)?;
+        let v1::DescribeKeysRequest { keys, spans } = request.into_inner();
+        if keys.len() > DESCRIBED_KEYS_MAX || spans.len() > DESCRIBED_SPANS_MAX {
+            let text = format!("a request may have up to {DESCRIBED_KEYS_MAX} keys and {DESCRIBED_SPANS_MAX} spans");
+            return Err(error_status(Reason::Invalid, &text));
+        }
+        let names = self.sql_engine()?.key_names().await;
+        let describe = move || {
+            let contents = |span| {
+                let span = key_span(span);
+                let mut all = names.contents(&span);
+                let objects = Vec::from_iter(all.by_ref().take(SPAN_OBJECTS_MAX));
+                v1::SpanContents { total: (objects.len() + all.count()) as u64, objects }
+            };
+            let keys = keys.into_iter().map(|key| names.key(&Key::new(key))).collect();
+            v1::DescribeKeysResponse { keys, spans: spans.iter().map(contents).collect() }
+        };
+        tokio::task::spawn_blocking(describe).await.map(Response::new).map_err(|error| internal(&error.to_string()))
     }
 
     async fn protect(&self, request: Request<v1::ProtectRequest>) -> RpcResult<v1::ProtectResponse> {
@@ -316,6 +350,10 @@ impl Admin for AdminService {
 }
 
 impl AdminService {
+    fn sql_engine(&self) -> Result<Engine, Status> {
+        self.admission.context.sql_engine().ok_or_else(|| not_serving("node is starting"))
+    }
+
     /// Checks that `target` adds no replica to a decommissioning node, which may be removed at any moment.
     fn check_not_leaving(&self, range: &RangeDescriptor, target: &ConfTarget) -> Result<(), Status> {
         let Some(lifecycle) = self.admission.context.lifecycle() else { return Ok(()) };

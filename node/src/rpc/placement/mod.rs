@@ -123,7 +123,8 @@ impl Placement for PlacementService {
             };
             let mut policies: Vec<_> = [(None, &set.default)].into_iter().chain(spans).map(message).collect();
             let derived = derived::read(&on.router, on.deadline).await.map_err(|error| system_status(&error))?;
-            for (policy, first, derived_spans) in derived.policies.summary() {
+            let members = on.handle.members(on.deadline).await.map_err(|error| system_status(&error))?;
+            for (policy, first, derived_spans) in derived.policies.sized_for(&members).summary() {
                 policies.push(v1::SpanPolicy { derived_spans, ..message((Some(first), policy)) });
             }
             Ok(v1::PoliciesResponse { policies })

@@ -50,9 +50,10 @@ pub(super) async fn predict(
 pub(super) fn configured(context: &dyn NodeContext) -> Parameters {
     let default = Parameters::default();
     let settings = context.system().map(|system| system.settings());
-    let rate = settings.and_then(|settings| Some(settings.borrow().as_ref()?.range().snapshot_bytes_per_second));
+    let settings = settings.and_then(|settings| *settings.borrow()).unwrap_or_default();
     Parameters {
-        snapshot_rate: rate.map_or(default.snapshot_rate, |rate| rate as f64),
+        link_capacity: Some(settings.link_capacity.0 as f64).filter(|bytes| *bytes > 0.0),
+        snapshot_rate: settings.range().snapshot_bytes_per_second as f64,
         support_duration: context.support_duration().unwrap_or(default.support_duration),
         ..default
     }
@@ -72,7 +73,7 @@ fn with_capacities(configured: Parameters, request: &v1::WhatIfRequest) -> Resul
         return Err(format!("{count} link capacities are too many: state at most {LINK_CAPACITIES_MAX}"));
     }
     Ok(Parameters {
-        link_capacity: request.link_capacity_bytes_per_second.map(positive).transpose()?,
+        link_capacity: request.link_capacity_bytes_per_second.map(positive).transpose()?.or(configured.link_capacity),
         link_capacities: request.link_capacities.iter().map(link).collect::<Result<_, _>>()?,
         ..configured
     })

@@ -343,6 +343,7 @@ impl RaftStoreLoop {
             Query::Counts(sender) => {
                 let _ = sender.send((self.raftstore.replica_count() as u64, self.raftstore.leader_count() as u64));
             }
+            Query::LockWaits(limit, sender) => drop(sender.send(self.raftstore.lock_waits(limit, self.clock.mono()))),
             Query::RefreshReports(sender) => drop(sender.send(self.raftstore.refresh_reports(self.clock.mono()))),
             Query::Diverged(sender) => drop(sender.send(self.raftstore.diverged_ranges())),
             Query::SyncVerdicts(sender) => {

@@ -17,7 +17,8 @@ use flotilla_range::event::{AppendSeq, Event, FlushMark};
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_types::{
-    GcTtls, Protections, RangeDescriptor, RangeError, RangeId, RangeRequest, RangeSettings, ReplicaId, StoreId,
+    GcTtls, LockWait, Protections, RangeDescriptor, RangeError, RangeId, RangeRequest, RangeSettings, ReplicaId,
+    StoreId,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -50,6 +51,8 @@ pub(crate) enum Query {
     One(RangeId, oneshot::Sender<Option<RangeStatus>>),
     /// Returns the number of replicas and the number of leaders.
     Counts(oneshot::Sender<(u64, u64)>),
+    /// Returns up to this many lock waits.
+    LockWaits(usize, oneshot::Sender<Vec<LockWait>>),
     /// Updates the reports of the leaders, and returns the unhealthy replicas.
     RefreshReports(oneshot::Sender<Vec<(RangeId, ReplicaId)>>),
     /// Returns the replicas whose ranges have diverged.

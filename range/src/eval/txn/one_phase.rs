@@ -46,7 +46,7 @@ pub(crate) fn evaluate(
     floor: Timestamp,
 ) -> Result<Evaluated, EvalError> {
     let (reader, meta) = (locks.reader, &header.meta);
-    let reply = |outcome| RangeReply { timestamp: record.now, reply: Reply::Ended(outcome) };
+    let reply = |outcome| RangeReply::new(record.now, Reply::Ended(outcome));
     let has_record = match record.check_one_phase(reader, meta)? {
         OnePhaseState::Open { has_record } => has_record,
         OnePhaseState::Ended(outcome) => return Ok(Evaluated::Respond(reply(outcome))),

@@ -98,7 +98,7 @@ impl Evaluation<'_> {
 
     /// Builds the response. `locked` is the highest timestamp of the locks that the operation holds, if any.
     pub(super) fn reply(&self, result: TxnOpResult, locked: Option<Timestamp>) -> RangeReply {
-        RangeReply { timestamp: self.read, reply: Reply::Txn { result, locked } }
+        RangeReply::new(self.read, Reply::Txn { result, locked })
     }
 
     /// Returns this transaction's lock among `found`.

@@ -106,7 +106,7 @@ impl RecordContext {
     }
 
     fn reply(&self, reply: Reply) -> RangeReply {
-        RangeReply { timestamp: self.now, reply }
+        RangeReply::new(self.now, reply)
     }
 
     fn respond(&self, reply: Reply) -> Result<Decision, EvalError> {

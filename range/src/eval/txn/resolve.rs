@@ -100,7 +100,7 @@ pub(crate) fn evaluate(
     now: Timestamp,
     should_yield: bool,
 ) -> Result<Evaluated, EvalError> {
-    let reply = |resume| RangeReply { timestamp: now, reply: Reply::Resolved { resume, should_yield } };
+    let reply = |resume| RangeReply::new(now, Reply::Resolved { resume, should_yield });
     let (edits, resume) = match &resolve.target {
         ResolveTarget::Keys(keys) => {
             let (mut edits, mut bytes, mut resume) = (Vec::new(), 0, None);

@@ -396,7 +396,7 @@ fn message_bytes(message: &FeedMessage) -> usize {
 }
 
 fn response(ctx: &Ctx<'_>, created_at: Timestamp, messages: Vec<(SubscriptionId, FeedMessage)>) -> RangeReply {
-    RangeReply { timestamp: ctx.now, reply: Reply::Feed(Box::new(FeedReply::Messages { created_at, messages })) }
+    RangeReply::new(ctx.now, Reply::Feed(Box::new(FeedReply::Messages { created_at, messages })))
 }
 
 fn rejected(feed: RequestId, reason: &str) -> RangeError {

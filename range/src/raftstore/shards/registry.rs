@@ -28,6 +28,8 @@ use crate::util::hash::RangeMap;
 
 /// Maximum number of stalled ranges in a response to the placement driver.
 const REPORTED_STALLS_MAX: usize = 10_000;
+/// Maximum number of ranges whose leased reads a report lists.
+const REPORTED_LEASED_READS_MAX: usize = 1000;
 
 /// The owners of a store's ranges. Any thread may use it to route events. No method does I/O or waits for a shard.
 pub struct Registry {
@@ -44,6 +46,8 @@ pub struct Registry {
     reports: Mutex<ChangeLog>,
     /// The stalled ranges of each shard, ordered by id.
     stalls: Mutex<BTreeMap<ShardId, Vec<Stall>>>,
+    /// Each shard's part of [`RangeChanges::leased_reads`].
+    leased_reads: Mutex<BTreeMap<ShardId, Vec<(RangeId, u32)>>>,
 }
 
 #[derive(Default)]
@@ -115,6 +119,7 @@ impl Registry {
             has_work: (0..shards).map(|_| AtomicBool::new(false)).collect(),
             handovers: AtomicU64::new(0),
             stalls: Mutex::default(),
+            leased_reads: Mutex::default(),
             reports: Mutex::new(ChangeLog::new(boot)),
         }
     }
@@ -209,7 +214,10 @@ impl Registry {
         // The driver notices most lost quorums by itself.
         stalls.sort_by_key(|stall| stall.cause == StallCause::NoLeader);
         stalls.truncate(REPORTED_STALLS_MAX);
-        RangeChanges { unhealthy, stalls, ..self.reports.lock().after(cursor) }
+        let mut leased_reads: Vec<_> = self.leased_reads.lock().values().flatten().copied().collect();
+        leased_reads.sort_unstable_by_key(|(range, rate)| (std::cmp::Reverse(*rate), *range));
+        leased_reads.truncate(REPORTED_LEASED_READS_MAX);
+        RangeChanges { unhealthy, stalls, leased_reads, ..self.reports.lock().after(cursor) }
     }
 
     /// Returns the ranges that this store's replicas have been unable to serve for several seconds, ordered by id.
@@ -218,6 +226,10 @@ impl Registry {
         let mut stalls: Vec<Stall> = self.stalls.lock().values().flatten().copied().collect();
         stalls.sort_by_key(|stall| stall.range);
         stalls
+    }
+
+    pub(crate) fn set_leased_reads(&self, shard: ShardId, rates: Vec<(RangeId, u32)>) {
+        self.leased_reads.lock().insert(shard, rates);
     }
 
     pub(crate) fn set_stalls(&self, shard: ShardId, stalls: Vec<Stall>) {

@@ -4,7 +4,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{RangeChanges, RangeId, ReplicaId, ReportCursor};
+use flotilla_types::{LockWait, RangeChanges, RangeId, ReplicaId, ReportCursor};
 
 use super::Registry;
 use crate::event::ShardId;
@@ -49,6 +49,12 @@ impl ShardSet {
     pub fn range_changes(&mut self, cursor: ReportCursor, mono: Duration) -> RangeChanges {
         let unhealthy = self.0.iter_mut().flat_map(|shard| shard.refresh_reports(mono)).collect();
         self.registry().range_changes(cursor, unhealthy)
+    }
+
+    /// Returns the lock waits at the store's leaders. See [`RaftStore::lock_waits`].
+    #[must_use]
+    pub fn lock_waits(&self, mono: Duration) -> Vec<LockWait> {
+        self.iter().flat_map(|shard| shard.lock_waits(usize::MAX, mono)).collect()
     }
 
     /// Returns the replicas that must be replaced although their stores are live.

@@ -482,7 +482,7 @@ fn set_split_expiry(
 }
 
 fn descriptor_reply(core: &ReplicaCore, ctx: &Ctx<'_>) -> RangeReply {
-    RangeReply { timestamp: ctx.now, reply: Reply::Admin(vec![core.state.descriptor.clone()]) }
+    RangeReply::new(ctx.now, Reply::Admin(vec![core.state.descriptor.clone()]))
 }
 
 fn propose_conf_change(

@@ -21,7 +21,7 @@ impl Evaluator<'_> {
     /// Evaluates a bulk operation whose keys lie in `span`.
     pub(super) fn bulk_op(&mut self, span: &KeySpan, op: &BulkOp) -> Result<Evaluated, EvalError> {
         let ctx = self.ctx;
-        let reply = |reply| RangeReply { timestamp: ctx.now, reply: Reply::Bulk(reply) };
+        let reply = |reply| RangeReply::new(ctx.now, Reply::Bulk(reply));
         match op {
             BulkOp::Load { rows, as_of } => {
                 self.check_not_in_future(*as_of)?;

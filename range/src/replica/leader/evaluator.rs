@@ -567,7 +567,7 @@ impl Evaluator<'_> {
         let gateway_failed_at = self.ctx.support.failed_at(op.meta().gateway);
         let rules = RecordContext { gateway_failed_at, ..self.record_context(op.meta().id) };
         let (ctx, meta, txns) = (self.ctx, op.meta(), &mut self.caches.txns);
-        let pushed = |result| Evaluated::Respond(RangeReply { timestamp: ctx.now, reply: Reply::Pushed(result) });
+        let pushed = |result| Evaluated::Respond(RangeReply::new(ctx.now, Reply::Pushed(result)));
         if matches!(op, RecordOp::Heartbeat { .. }) {
             txns.blocking_times.remove(meta.id);
         }
@@ -596,13 +596,17 @@ impl Evaluator<'_> {
                 }
                 Ok(pushed(PushResult::Waiting { waits_for: txns.wait_graph.waits_of(meta.id, ctx.mono), is_staged }))
             }
-            Decision::Evaluated(Evaluated::Respond(RangeReply { timestamp, reply: Reply::Queried { status, .. } })) => {
+            Decision::Evaluated(Evaluated::Respond(RangeReply {
+                timestamp,
+                reply: Reply::Queried { status, .. },
+                ..
+            })) => {
                 let is_open = status.as_ref().is_some_and(|status| !status.has_ended());
                 if is_open && let RecordOp::Query(QueryTxn { waits_for: Some(edge), .. }) = op {
                     txns.wait_graph.insert(meta.id, edge, ctx.mono);
                 }
                 let waits_for = if is_open { txns.wait_graph.waits_of(meta.id, ctx.mono) } else { Vec::new() };
-                Ok(Evaluated::Respond(RangeReply { timestamp, reply: Reply::Queried { status, waits_for } }))
+                Ok(Evaluated::Respond(RangeReply::new(timestamp, Reply::Queried { status, waits_for })))
             }
             Decision::Evaluated(Evaluated::Propose(Command::Edit(edits), reply)) => {
                 if let Reply::Ended(Outcome::Committed { at }) = reply.reply

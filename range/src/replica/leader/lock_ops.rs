@@ -153,5 +153,5 @@ impl Evaluator<'_> {
 }
 
 const fn reply(header: &TxnHeader, result: TxnOpResult) -> RangeReply {
-    RangeReply { timestamp: header.read, reply: Reply::Txn { result, locked: None } }
+    RangeReply::new(header.read, Reply::Txn { result, locked: None })
 }

@@ -21,9 +21,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_types::{
-    Command as RangeCommand, Key, KeySpan, LockIf, LockedBy, Priority, PushKind, PushResult, PushTxn, RangeError,
-    RangeId, RangeReply, Read, Reply, RequestId, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult,
-    TxnRejection, Wait, nanoseconds,
+    Command as RangeCommand, Key, KeySpan, LockIf, LockWait, LockedBy, Priority, PushKind, PushResult, PushTxn,
+    RangeError, RangeId, RangeReply, Read, Reply, RequestId, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp,
+    TxnOpResult, TxnRejection, Wait, nanoseconds,
 };
 
 use crate::concurrency::latches::LatchId;
@@ -40,8 +40,7 @@ const LIVENESS_PUSH_PAUSES_MS: [u64; 3] = [20, 80, 250];
 /// The same for a row lock of SQL that waits in a queue. Applications order those locks, so deadlocks are rare, while a
 /// holder that has to reach its client first usually outlasts the other pauses. PostgreSQL checks after a second.
 const ROW_LOCK_PUSH_PAUSES_MS: [u64; 2] = [100, 250];
-/// Other waiters than those below push at least this often. One may also be blocked on other keys, and the list of lock
-/// waits that operators see is built from pushes.
+/// Other waiters than those below push at least this often, because one may also be blocked on other keys.
 const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
 /// Behind this many others in a queue, a waiter pushes only once a holder may have kept the key for the time after
 /// which PostgreSQL looks for a deadlock. The pushes of a long queue could otherwise use up the capacity of the store.
@@ -59,6 +58,10 @@ const STAGED_PUSHES_MAX: usize = 5;
 /// When one attempt of a request times out, the gateway sends another. Its queue position is kept for this long.
 const POSITION_TTL: Duration = Duration::from_secs(2);
 const MAX_SAVED_POSITIONS: usize = 4096;
+/// A wait stays listed for this long between two attempts, which allows for a round trip to the gateway.
+const LISTED_BETWEEN_ATTEMPTS: Duration = Duration::from_millis(500);
+/// Maximum number of holders that are listed for one waiter. Thousands of transactions can share a lock.
+const LISTED_HOLDERS_MAX: usize = 16;
 
 /// Identifies a waiter and orders it by the time at which it first had to wait.
 type Arrival = u64;
@@ -94,6 +97,14 @@ impl Waiter {
         let overtakes = is_row_lock(&self.pending) || holders.iter().any(|holder| holder.txn.id == header.meta.id);
         if overtakes { op.strength_on(key) } else { None }
     }
+}
+
+/// The position of a request whose attempt has timed out in a queue.
+struct SavedPosition {
+    arrival: Arrival,
+    saved_at: Duration,
+    /// The request's first entry in [`LockWaits::list`] at that time.
+    listed: Option<LockWait>,
 }
 
 /// The requests that want to lock one key.
@@ -140,8 +151,7 @@ pub(super) struct LockWaits {
     overtaking: BTreeSet<Arrival>,
     /// The active requests of all queues, by their latches.
     active: BTreeMap<LatchId, Vec<(Key, Arrival)>>,
-    /// The positions of requests that timed out in a queue, with the time at which each position expires.
-    saved_positions: BTreeMap<(RequestId, Key), (Arrival, Duration)>,
+    saved_positions: BTreeMap<(RequestId, Key), SavedPosition>,
     push_timers: BTreeSet<(Duration, Arrival)>,
     deadlines: BTreeSet<(Duration, Arrival)>,
     /// The waiter that sent each push in flight, by push id.
@@ -294,10 +304,10 @@ impl LockWaits {
     fn join_queue(&mut self, pending: &mut PendingRequest, key: &Key, mono: Duration) {
         if !pending.lock_wait.has_waited()
             && let Some(id) = retry_id(pending)
-            && let Some((arrival, expires)) = self.saved_positions.remove(&(id, key.clone()))
-            && expires > mono
+            && let Some(saved) = self.saved_positions.remove(&(id, key.clone()))
+            && saved.saved_at + POSITION_TTL > mono
         {
-            pending.lock_wait.arrival = arrival;
+            pending.lock_wait.arrival = saved.arrival;
         }
         let arrival = self.assign_arrival(pending, mono);
         let queue = self.queues.entry(key.clone()).or_default();
@@ -455,6 +465,37 @@ impl LockWaits {
         let (_, header) = self.find_wait(txn, key, holder)?;
         let is_cancellable = header.locking.survives_deadlock();
         Some(if is_cancellable { TxnOpResult::CancellableWait(header.seq) } else { TxnOpResult::Waiting(true) })
+    }
+
+    /// Lists the waits of transactions in the order of their arrival, for operators.
+    pub(super) fn list(&self, mono: Duration) -> Vec<LockWait> {
+        let waiting = self.waiters.iter().map(|(arrival, waiter)| (*arrival, self.describe(*arrival, waiter, mono)));
+        let retrying = self.saved_positions.values().filter(|saved| mono < saved.saved_at + LISTED_BETWEEN_ATTEMPTS);
+        let retrying = retrying.map(|SavedPosition { arrival, saved_at, listed }| {
+            let continued = |wait: LockWait| LockWait { time: wait.time + mono.saturating_sub(*saved_at), ..wait };
+            (*arrival, Vec::from_iter(listed.clone().map(continued)))
+        });
+        retrying.chain(waiting).collect::<BTreeMap<_, _>>().into_values().flatten().collect()
+    }
+
+    /// Returns one entry for each transaction that blocks `waiter`, if that belongs to a transaction and will wait.
+    fn describe(&self, arrival: Arrival, waiter: &Waiter, mono: Duration) -> Vec<LockWait> {
+        let (pending, mut waits) = (&waiter.pending, Vec::<LockWait>::new());
+        let RangeCommand::Txn { header, op } = &pending.request.command else { return waits };
+        for Blocker { key, txn, .. } in waiter.blockers(&self.queues).filter(|_| !is_nowait(pending)) {
+            if waits.len() == LISTED_HOLDERS_MAX {
+                break;
+            }
+            if waits.iter().all(|wait| wait.holder != txn.id) {
+                let queue = self.queues.get(key).filter(|_| pending.lock_wait.queue.as_ref() == Some(key));
+                let began = queue.map(|queue| queue.all_replaced_at.max(Duration::from_nanos(arrival)));
+                let time = mono.saturating_sub(began.unwrap_or(pending.lock_wait.since));
+                let is_row_lock = queue.is_some() && header.locking.condition == LockIf::Present;
+                let row_lock = op.strength_on(key).filter(|_| is_row_lock);
+                waits.push(LockWait { waiter: header.meta.id, holder: txn.id, key: key.clone(), time, row_lock });
+            }
+        }
+        waits
     }
 
     /// Returns the transactions in the queue of `key`, each with the strength that it is waiting for.
@@ -633,13 +674,14 @@ impl LockWaits {
             }
             None => RangeError::DeadlineExceeded { range },
         };
+        let listed = self.describe(arrival, waiter, mono).into_iter().next();
         let Some(pending) = self.remove(arrival) else { return };
         if let (Some(key), Some(id)) = (&pending.lock_wait.queue, retry_id(&pending)) {
             if self.saved_positions.len() >= MAX_SAVED_POSITIONS {
-                self.saved_positions.retain(|_, (_, expires)| *expires > mono);
+                self.saved_positions.retain(|_, saved| saved.saved_at + POSITION_TTL > mono);
             }
             if self.saved_positions.len() < MAX_SAVED_POSITIONS {
-                self.saved_positions.insert((id, key.clone()), (arrival, mono + POSITION_TTL));
+                self.saved_positions.insert((id, key.clone()), SavedPosition { arrival, saved_at: mono, listed });
             }
         }
         effects.push(wait_time(&pending, mono));
@@ -811,7 +853,7 @@ fn nowait_result(pending: &PendingRequest, holder: LockedBy, now: Timestamp) -> 
     match &pending.request.command {
         RangeCommand::Txn { header, op: TxnOp::Get { lock: Some(_), .. } } if header.wait == Wait::Skip => {
             let reply = Reply::Txn { result: TxnOpResult::Row(None), locked: None };
-            Ok(RangeReply { timestamp: header.read.min(now), reply })
+            Ok(RangeReply::new(header.read.min(now), reply))
         }
         _ => Err(RangeError::Txn(TxnRejection::LockHeld(holder))),
     }

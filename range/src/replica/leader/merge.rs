@@ -290,7 +290,7 @@ impl Leader {
     ) {
         if applied.absorbed.is_some() {
             replies.push(Effect::Count("flotilla_range_merges_total", 1));
-            let reply = RangeReply { timestamp: ctx.now, reply: Reply::Admin(vec![core.state.descriptor.clone()]) };
+            let reply = RangeReply::new(ctx.now, Reply::Admin(vec![core.state.descriptor.clone()]));
             let caller = self.merge.take().and_then(|merge| merge.caller);
             return replies.extend(caller.map(|caller| Effect::Reply { caller, result: Ok(reply) }));
         }

@@ -64,8 +64,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
-    Admin, CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, LogIndex, Origin, PushResult, RangeError, RangeId,
-    RangeReply, RangeRequest, ReplicaId, RequestId, SafetyRule, StoreId, Term, Timestamp, Write,
+    Admin, CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, LockWait, LogIndex, Origin, PushResult, RangeError,
+    RangeId, RangeReply, RangeRequest, ReplicaId, ReplyWaits, RequestId, SafetyRule, StoreId, Term, Timestamp, Write,
 };
 
 use self::abandoned_locks::AbandonedLocks;
@@ -417,10 +417,10 @@ impl Leader {
         }
         match result {
             Ok(Evaluated::Propose(command, reply)) => return Some((command, reply, pending)),
-            Ok(Evaluated::Respond(reply)) => core.reply(ctx, pending.caller, reply, pending.deadline, effects),
+            Ok(Evaluated::Respond(reply)) => core.reply_to(ctx, &pending, reply, effects),
             Ok(Evaluated::UnreplicatedLocks(locks, reply)) => {
                 locks.into_iter().for_each(|(key, lock)| self.caches.txns.unreplicated.insert(&key, lock));
-                core.reply(ctx, pending.caller, reply, pending.deadline, effects);
+                core.reply_to(ctx, &pending, reply, effects);
             }
             Ok(Evaluated::Blocked(blockers)) => lock_waits.wait_for_locks(*pending, blockers, ctx, effects),
             Ok(Evaluated::NeedsReadIndex(window)) => self.sequencer.read_waits.wait(ctx, window.at, *pending, effects),
@@ -496,7 +496,7 @@ impl Leader {
         match result {
             Ok(Evaluated::Respond(reply)) => {
                 self.caches.on_pooled_read(&pending.request.command, &reply);
-                core.reply(ctx, caller, reply, pending.deadline, effects);
+                core.reply_to(ctx, &pending, reply, effects);
             }
             Ok(Evaluated::Blocked(mut blockers)) => {
                 let locks = self.caches.txns.locks(engine, !core.has_no_replicated_locks());
@@ -550,7 +550,7 @@ impl Leader {
             }
             self.propose(core, ctx, entry, effects);
         }
-        let is_sampled = pending.is_sampled();
+        let (is_sampled, reply) = (pending.is_sampled(), pending.with_waits(reply));
         effects.extend(pending.begin_phase(Phase::Consensus, None));
         let PendingRequest { caller, request, deadline, block, .. } = *pending;
         let _block = block.filter(|_| core.group.follows(SafetyRule::BlockedUntilApplied));
@@ -694,7 +694,8 @@ impl Leader {
             replies.push(Effect::Count("flotilla_proposals_committed_total", 1));
             replies.push(Effect::Timing("flotilla_proposal_commit_seconds", ctx.mono.saturating_sub(proposed_at)));
         }
-        for Proposal { caller, latch, reply, deadline, is_sampled, .. } in proposals {
+        for Proposal { caller, latch, mut reply, deadline, is_sampled, .. } in proposals {
+            reply.waits.consensus_micros = ReplyWaits::micros(ctx.mono.saturating_sub(proposed_at));
             match caller {
                 Some(caller) if term == pos.term && accepted => {
                     replies.extend(is_sampled.then(|| Effect::PhaseEnded { caller, phase: Phase::Consensus }));
@@ -763,8 +764,9 @@ impl Leader {
         requests: Vec<PendingRequest>,
         effects: &mut Vec<Effect>,
     ) {
-        for pending in requests {
+        for mut pending in requests {
             effects.push(lock_waits::wait_time(&pending, ctx.mono));
+            pending.lock_wait.waited += ctx.mono.saturating_sub(pending.lock_wait.since);
             let (caller, phase) = (pending.caller, Phase::LockWait);
             effects.extend(pending.is_sampled().then(|| Effect::PhaseEnded { caller, phase }));
             self.submit(core, ctx, pending, effects);
@@ -885,6 +887,10 @@ impl Leader {
             self.abandoned_locks.run(core, &self.caches.txns, ctx, effects);
             self.garbage.run(core, ctx, gc, effects);
         }
+    }
+
+    pub(super) fn lock_waits(&self, mono: Duration) -> Vec<LockWait> {
+        self.sequencer.lock_waits.list(mono)
     }
 
     pub(super) fn lock_stats(&self, core: &ReplicaCore) -> LockStats {

@@ -68,7 +68,7 @@ impl Evaluator<'_> {
     /// need not remember which ranges it has taken offline.
     fn set_restore_state(&self, span: &KeySpan, state: RestoreState) -> Result<Evaluated, EvalError> {
         let (descriptor, current) = (&self.core.state.descriptor, self.core.state.restore_state());
-        let reply = RangeReply { timestamp: self.ctx.now, reply: Reply::Admin(vec![descriptor.clone()]) };
+        let reply = RangeReply::new(self.ctx.now, Reply::Admin(vec![descriptor.clone()]));
         let is_inside = span.covers(&descriptor.span);
         if !is_inside && state.is_offline() {
             let message = format!("{} extends beyond the restored span {span}: split it first", descriptor.range);

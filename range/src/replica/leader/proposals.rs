@@ -166,7 +166,7 @@ mod tests {
     fn callers_expire_at_their_deadlines_after_an_earlier_entry_is_applied() {
         let mut latches = Latches::default();
         let mut due_at = |second| {
-            let reply = RangeReply { timestamp: Timestamp::ZERO, reply: Reply::Protected };
+            let reply = RangeReply::new(Timestamp::ZERO, Reply::Protected);
             let (latch, _) = latches.acquire(Vec::new());
             Proposal {
                 caller: Some(CallerId(second)),

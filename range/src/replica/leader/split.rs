@@ -58,7 +58,7 @@ pub(super) fn propose(
     admin: &Admin,
 ) -> Result<(LogPos, RangeReply), RangeError> {
     let (left, right) = plan(core, admin)?;
-    let reply = RangeReply { timestamp: ctx.now, reply: Reply::Admin(vec![left.clone(), right.clone()]) };
+    let reply = RangeReply::new(ctx.now, Reply::Admin(vec![left.clone(), right.clone()]));
     let floor = core.max_served().max(core.state.lease.start);
     let (kept, moved) = (left.span.clone(), right.span.clone());
     let data = admin::encode_with_locks(core, txns, &moved, &[&Command::Split { left, right, floor }]);

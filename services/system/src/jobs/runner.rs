@@ -5,7 +5,7 @@ use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::time::Duration;
 
-use flotilla_kv::Backoff;
+use flotilla_kv::{Backoff, TxnOwner};
 use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{WorkClass, nanoseconds};
 use futures::future::select;
@@ -224,7 +224,7 @@ impl JobRunner {
     async fn run_while_owned(&self, mut job: Job) -> Result<(), SystemError> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         while job.lease.is_some() {
-            let router = self.jobs.router.in_class(WorkClass::Background);
+            let router = self.jobs.router.in_class(WorkClass::Background).owned_by(TxnOwner::Job(job.id.0));
             let context = JobContext { jobs: self.jobs.clone(), job, router };
             select(pin!(self.attempt(&context, &mut backoff)), pin!(self.keep_lease(&context.job))).await;
             // The job's code has stopped. Whatever the reason was, the stored record decides what happens next.

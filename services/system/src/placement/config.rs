@@ -1,7 +1,6 @@
 //! Reads the driver's configuration from the system keyspace.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::Router;
@@ -29,7 +28,7 @@ pub(super) async fn read(
     if settings.single_node && members.len() <= 1 {
         policies.set_default_replicas(1);
     }
-    Ok(Config { members, policies, derived: Arc::clone(&derived.policies), settings: settings.placement() })
+    Ok(Config { derived: derived.policies.sized_for(&members), members, policies, settings: settings.placement() })
 }
 
 /// Reads the members, ordered by store id.

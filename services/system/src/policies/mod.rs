@@ -163,6 +163,42 @@ fn apply(
     Ok((policy, warnings))
 }
 
+/// Gives the first span of each pair the placement of the second, if that has a policy of its own, and otherwise none.
+/// The copy has neither read leases nor a GC TTL, because it is meant for the counter of a sequence.
+///
+/// # Errors
+/// Fails if the system range is unavailable or the record is corrupt. The call can be repeated.
+pub async fn copy_placement(
+    router: &Router,
+    pairs: &[(KeySpan, Option<KeySpan>)],
+    deadline: Duration,
+) -> Result<(), SystemError> {
+    let changed = |before: &PolicySet| {
+        let mut after = before.clone();
+        for (span, source) in pairs {
+            let own = before.spans().iter().find(|entry| Some(&entry.span) == source.as_ref());
+            let copy = own.map(|entry| Policy { gc_ttl: None, read_leases: Vec::new(), ..entry.policy.clone() });
+            match copy.filter(|copy| *copy != before.default) {
+                // This fails only if an administrator has given a part of the span another policy.
+                Some(copy) => _ = after.set(span.clone(), copy),
+                None => _ = after.remove(span),
+            }
+        }
+        Some(after).filter(|after| after != before)
+    };
+    if pairs.is_empty() || changed(&read(router, deadline).await?).is_none() {
+        return Ok(());
+    }
+    records::transact(router, deadline, |txn| async move {
+        let Some(after) = changed(&txn.get_for_update(&key()).await?.unwrap_or_default()) else { return Ok(()) };
+        if records::encode(&after)?.len() > RECORD_BYTES_MAX {
+            return Err(SystemError::Invalid(format!("all policies together would exceed {RECORD_BYTES_MAX} bytes")));
+        }
+        txn.put(&key(), &after).await
+    })
+    .await
+}
+
 /// Removes the policy of exactly this span, and returns whether there was one.
 ///
 /// # Errors

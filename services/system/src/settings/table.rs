@@ -101,7 +101,8 @@ settings! {
     /// How long the record of a finished job is kept.
     "jobs.retention" => jobs_retention: Duration = days(14), Some(Duration::from_secs(1)..=days(3650));
 
-    /// The duration from which a key-value request or a step of a transaction is logged as slow. 0s disables this log.
+    /// The duration from which a SQL statement, a key-value request or a step of a transaction is logged as slow.
+    /// 0s disables this log.
     "log.slow_request_threshold" => slow_request_threshold: Duration = Duration::from_secs(1),
         Some(Duration::ZERO..=minutes(60));
 
@@ -114,6 +115,10 @@ settings! {
 
     /// How long a node may be unreachable before its replicas are re-created on other nodes.
     "placement.dead_after" => dead_after: Duration = minutes(5), Some(Duration::from_secs(5)..=days(30));
+
+    /// The amount of data per second that the link from one datacenter to another can carry. An alert fires if
+    /// replication needs more, or would after the loss of a datacenter. 0B means unknown.
+    "placement.link_capacity" => link_capacity: ByteSize = ByteSize(0), None;
 
     /// How long a range whose replica was moved for balance is exempt from further such moves.
     "placement.move_cooldown" => move_cooldown: Duration = minutes(10), Some(Duration::ZERO..=days(1));

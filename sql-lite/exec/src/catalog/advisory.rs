@@ -21,6 +21,7 @@ use flotilla_sql_functions::context::{MemoryBudget, Reservation};
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_sql_types::schema::Oid;
 use flotilla_types::{Isolation, Key, Strength, Timestamp, Wait};
+use serde::{Deserialize, Serialize};
 
 use super::{LockMode, LockStatus, LockTarget, SessionLocks, keys, window};
 use crate::transaction::{KeyLock, OwnTask, Transaction, owners};
@@ -36,10 +37,19 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 type Terminate = Arc<dyn Fn(SqlError) + Send + Sync>;
 
 /// The key of an advisory lock. The two forms do not conflict with each other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AdvisoryKey {
     One(i64),
     Two(i32, i32),
+}
+
+impl AdvisoryKey {
+    /// Decodes the key under which an advisory lock of `database` is stored.
+    pub(super) fn of_stored(database: Oid, key: &Key) -> Option<Self> {
+        let (form, bits) = key.as_bytes().strip_prefix(keys::advisory_lock(database, &[]).as_bytes())?.split_first()?;
+        let bits = i64::from_be_bytes(bits.try_into().ok()?);
+        Some(if *form == 1 { Self::One(bits) } else { Self::Two((bits >> 32) as i32, bits as i32) })
+    }
 }
 
 /// The advisory locks of a session. Dropping it releases them.

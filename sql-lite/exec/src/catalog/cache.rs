@@ -14,7 +14,6 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use flotilla_kv::{GetResult, Router, ScanRequest};
 use flotilla_sql_functions::context::{NodeMemory, Scheduler};
-use flotilla_sql_types::codec::{relation_of, storage_span};
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{Descriptor, Oid, Snapshot};
 use flotilla_system::{IdAllocator, nodes};
@@ -28,6 +27,7 @@ use super::allocated::Allocated;
 use super::keys;
 use super::locks::NodeLocks;
 use super::quota::{IdUse, NodeQuotas};
+use super::scans::ScanCounts;
 use super::sequences::NodeSequences;
 use super::statistics::NodeStatistics;
 use super::temporary::NodeLease;
@@ -85,6 +85,7 @@ struct Shared {
     sequences: NodeSequences,
     temporary_lease: NodeLease,
     statistics: NodeStatistics,
+    scans: ScanCounts,
     /// See [`Catalog::job_turn`].
     job_turns: Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>,
     ids: IdAllocator,
@@ -132,6 +133,7 @@ impl Catalog {
     pub fn new(router: Router, memory: NodeMemory, scheduler: Scheduler) -> Self {
         Self(Arc::new(Shared {
             statistics: NodeStatistics::new(router.clone(), memory.clone()),
+            scans: ScanCounts::default(),
             router,
             memory,
             scheduler,
@@ -166,6 +168,10 @@ impl Catalog {
 
     pub fn statistics(&self) -> &NodeStatistics {
         &self.0.statistics
+    }
+
+    pub fn scan_counts(&self) -> &ScanCounts {
+        &self.0.scans
     }
 
     pub fn totals(&self) -> CatalogTotals {
@@ -287,23 +293,6 @@ impl Catalog {
         let needed = self.router().clock().now().ok()?.plus(window::lead_time(self.router()) / 4);
         let until = self.0.cached.load().as_deref().filter(|cached| cached.window.is_none())?.valid_until;
         (until >= needed).then_some(until)
-    }
-
-    /// Names the table or index that has `key`, for an error. This sends no request, so it may not know a new table.
-    pub fn describe_key(&self, key: &Key) -> Option<String> {
-        let id = relation_of(key)?;
-        if id == Oid::NONE {
-            return Some("the catalog, probably because of a schema change".to_owned());
-        }
-        let snapshot = self.latest()?.snapshot.clone();
-        let descriptor = snapshot.get(id)?;
-        let relation = format!("{} \"{}\"", descriptor.kind(), descriptor.header().name);
-        let mut secondary = snapshot.table(id).into_iter().flat_map(|table| table.indexes.iter().skip(1));
-        let index = secondary.find(|index| storage_span(id, index.storage).contains(key));
-        Some(match index {
-            Some(index) => format!("index \"{}\" of {relation}", index.name),
-            None => relation,
-        })
     }
 
     /// Reads the current version, and caches it.

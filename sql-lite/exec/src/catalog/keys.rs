@@ -143,15 +143,6 @@ pub fn all_discarded(relation: Option<Oid>) -> KeySpan {
     KeySpan::prefix(relation.map_or_else(|| key(b'g', &[]), |relation| key(b'g', &relation.0.to_be_bytes())))
 }
 
-/// Returns the key of the record with the progress of a session's statement.
-pub fn progress(process_id: i32) -> Key {
-    key(b'p', &process_id.to_be_bytes())
-}
-
-pub fn all_progress() -> KeySpan {
-    KeySpan::prefix(key(b'p', &[]))
-}
-
 /// Returns the key of the lease on a slot of temporary OIDs.
 pub(super) fn temporary_lease(slot: u32) -> Key {
     key(b't', &slot.to_be_bytes())

@@ -27,6 +27,8 @@
 //! | `allocated` | orders a commit after the writes of the sequences and other counters that it has used |
 //! | `lost_ids` | skips the ids that a recovery from a lost quorum may have lost |
 //! | `statistics` | the statistics of tables, and the counts of changed rows |
+//! | `scans` | the counts of scans |
+//! | `names` | the text of keys, with the names of their tables |
 //! | `advisory` | advisory locks |
 
 mod advisory;
@@ -42,10 +44,12 @@ mod history;
 pub mod keys;
 mod locks;
 mod lost_ids;
+mod names;
 mod newer_tables;
 pub mod placement;
 mod quota;
 mod roles;
+mod scans;
 mod sequences;
 mod size;
 mod staged;
@@ -62,9 +66,12 @@ pub use self::dependents::describe_role_dependents;
 pub use self::dependents::role_dependents;
 pub use self::history::DescriptorHistory;
 pub use self::locks::{LockMode, LockStatus, LockTarget, SessionLocks};
+pub use self::names::KeyNames;
 pub use self::newer_tables::RowUse;
 pub use self::quota::IdUse;
 pub use self::roles::{Author, TxnRoles};
+pub use self::scans::ScanCounts;
+pub(crate) use self::scans::ScanTally;
 pub use self::sequences::{Sequences, advance_sequence, sequence_state};
 pub(crate) use self::staged::StagedLoad;
 pub use self::statistics::{Claim, ClaimOutcome, TableChanges};

@@ -267,11 +267,12 @@ impl Sequences {
         size: i64,
         deadline: Duration,
     ) -> Result<Block> {
-        let (key, increment, always_reserves) = (counter_key(sequence), sequence.increment, placement.survives_region);
+        let (key, increment) = (counter_key(sequence), sequence.increment);
+        let always_reserves = placement.survives_region || self.catalog.router().has_remote_quorum(&key);
         // A large increment leaves no space in the counter for unused values.
         let fits = |size: &i64| size.checked_mul(increment).is_some_and(|by| by.unsigned_abs() < 1 << 48);
         let size = Some(size).filter(fits).unwrap_or(1);
-        let across_regions = always_reserves.then(|| limit_to_share(sequence, RESERVED_ACROSS_REGIONS));
+        let across_regions = placement.survives_region.then(|| limit_to_share(sequence, RESERVED_ACROSS_REGIONS));
         let ahead = Some(RESERVED_VALUES.max(across_regions.unwrap_or(0))).filter(fits).unwrap_or(0) * increment;
         let not_before = self.earliest_increment(sequence);
         let op = SequenceOp::Advance { by: size * increment, ahead, always_reserves, not_before };

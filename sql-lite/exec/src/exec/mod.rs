@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Poll;
 
-use flotilla_sql_functions::context::{Environment, LaterCatalog, MemoryBudget};
+use flotilla_sql_functions::context::{ActivityQuery, Environment, LaterCatalog, MemoryBudget};
 use flotilla_sql_functions::functions::Effect;
 use flotilla_sql_planner::plan::{Expr, Inputs, Interrupt, Plan, Results, Statement, Work};
 use flotilla_sql_types::error::{Result, SqlError};
@@ -81,6 +81,14 @@ impl ExecContext {
             };
             let Work::Effect(effect, args) = request.work else { return Err(SqlError::unsupported("a subquery here")) };
             results.insert(request.node, self.effects.call(effect, args, self).await?);
+        }
+    }
+
+    /// Collects what the views and functions of a statement show of the other nodes.
+    async fn collect_activity(&self, statement: &Statement) -> Result<()> {
+        match self.env.caller.session().filter(|_| statement.activity != ActivityQuery::default()) {
+            Some(session) => session.collect_activity(statement.activity).await,
+            None => Ok(()),
         }
     }
 
@@ -175,6 +183,7 @@ impl Execution {
     /// Checks the privileges of `statement`, calls `use_relation`, and prepares to run it.
     pub async fn start(statement: Arc<Statement>, parameters: Vec<Datum>, mut context: ExecContext) -> Result<Self> {
         context.authorize(&statement).await?;
+        context.collect_activity(&statement).await?;
         context.listed_rows = listed_rows(&statement.plan);
         let mode = if context.txn().isolation() == Isolation::ReadCommitted { Mode::Held } else { Mode::Open };
         let (output, memory) = (Arc::new(Output::new(mode, &context.memory)), context.memory.clone());

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand_xoshiro::Xoroshiro128StarStar;
 
-use super::{Environment, Progress, Settings};
+use super::{ActivityQuery, Environment, Progress, ScanCount, Settings};
 
 /// What evaluates expressions: a client's session, a job, or a program that was pushed down to a leaseholder.
 pub trait Caller: Send + Sync {
@@ -54,7 +54,7 @@ pub trait SessionState: Send + Sync {
     fn region(&self) -> Option<&str>;
     /// Returns when the node or gateway started, as a `timestamptz`.
     fn node_start_time(&self) -> i64;
-    /// Returns the sessions of this node behind whose table lock or advisory lock the session `process_id` waits.
+    /// Returns the result of `pg_blocking_pids`.
     fn blocking_sessions(&self, process_id: i32) -> Vec<i32>;
     /// Reports that a statement is being planned without statistics for `table`.
     fn lacks_statistics(&self, table: Oid);
@@ -72,8 +72,13 @@ pub trait SessionState: Send + Sync {
     fn reset_statement_statistics(&self, matches: &dyn Fn([i64; 3]) -> bool);
     /// Changes the progress that the running statement shows, if any.
     fn update_progress(&self, change: &dyn Fn(&mut Option<Progress>));
-    /// Reads the progress of the statements on other nodes, for the next call of [`Self::rows`].
-    fn fetch_progress(&self) -> BoxFuture<'_, ()>;
+    /// Collects the parts of the cluster's activity that the current statement shows. Warns the client if a node or
+    /// gateway does not respond, and fails only if the session lacks the memory.
+    fn collect_activity(&self, query: ActivityQuery) -> BoxFuture<'_, Result<()>>;
+    /// Returns the collected scans of an index, or the sequential ones of a table. `None` if none were collected.
+    fn scan_count(&self, relation: Oid) -> Option<ScanCount>;
+    /// Returns the start of the text of the running statement.
+    fn current_query(&self) -> Option<String>;
     /// Returns the rows of `table` that the session's user may see. Columns have PostgreSQL's types.
     fn rows(&self, table: SessionTable, env: &Environment) -> Vec<Vec<Datum>>;
     /// Returns the rows of a virtual table of `pg_catalog` that everybody may read. If its rows are about relations, it
@@ -97,19 +102,20 @@ pub enum SessionTable {
     PreparedStatements,
     /// `pg_cursors`: name, statement, is_holdable, is_binary, is_scrollable, creation_time.
     Cursors,
-    /// `pg_stat_activity`: datid, datname, pid, usesysid, usename, application_name, client_addr, client_port,
-    /// backend_start, xact_start, query_start, state_change, wait_event_type, wait_event, state, backend_xid, query.
+    /// `pg_stat_activity`: datid, datname, pid, usesysid, usename, application_name, backend_xid, query. For a visible
+    /// session also: backend_start, xact_start, query_start, state_change, client_addr, client_port, wait_event_type,
+    /// wait_event, state, backend_type.
     Activity,
     /// `pg_stat_ssl`: pid, ssl, version, cipher.
     Encryption,
-    /// `pg_locks`: locktype, database, relation, classid, objid, objsubid, virtualtransaction, pid, mode, granted,
-    /// waitstart.
+    /// `pg_locks`: locktype, database, relation, classid, objid, objsubid, page, tuple, transactionid,
+    /// virtualtransaction, pid, mode, granted, waitstart.
     Locks,
     /// `pg_stat_database`: datid, datname, numbackends, sessions, xact_commit, xact_rollback, deadlocks, tup_returned,
     /// tup_inserted, tup_updated, tup_deleted.
     Databases,
     /// `pg_stat_statements`: userid, dbid, queryid, query, calls, total_exec_time, min_exec_time, max_exec_time,
-    /// mean_exec_time, rows, errors, retries, round_trips.
+    /// mean_exec_time, rows, errors, retries, round_trips, and a time for each field of `WaitTimes`.
     StatementStatistics,
     /// `pg_stat_progress_bulk`: pid, datid, datname, relid, index_relid, command, phase, tuples_done, tuples_total,
     /// entries_done, entries_total, bytes_processed.

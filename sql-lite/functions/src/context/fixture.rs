@@ -109,8 +109,16 @@ impl SessionState for Idle {
 
     fn update_progress(&self, _: &dyn Fn(&mut Option<Progress>)) {}
 
-    fn fetch_progress(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
+    fn collect_activity(&self, _: super::ActivityQuery) -> BoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn scan_count(&self, _: Oid) -> Option<super::ScanCount> {
+        None
+    }
+
+    fn current_query(&self) -> Option<String> {
+        None
     }
 
     fn rows(&self, _: SessionTable, _: &Environment) -> Vec<Vec<Datum>> {

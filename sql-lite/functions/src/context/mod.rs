@@ -1,5 +1,6 @@
 //! What a statement runs in: its view of the catalog and the session, and its memory budget.
 
+mod activity;
 mod buffer;
 mod caller;
 mod environment;
@@ -13,6 +14,7 @@ mod settings;
 mod spill;
 mod work;
 
+pub use self::activity::{ActivityQuery, ScanCount};
 pub use self::buffer::ChargedBytes;
 pub use self::caller::{Caller, CatalogRow, SessionState, SessionTable};
 pub use self::environment::{Environment, EnvironmentFields};

@@ -34,6 +34,8 @@ pub struct Progress {
     pub table: Oid,
     /// The index that is being built, or `Oid::NONE`.
     pub index: Oid,
+    /// The job that does the work, while the statement only waits.
+    pub job: Option<u64>,
     pub phase: Phase,
     pub rows_done: u64,
     /// The estimated number of rows to read, or 0 if it is unknown.
@@ -51,6 +53,7 @@ impl Progress {
             command,
             table,
             index: Oid::NONE,
+            job: None,
             phase: Phase::Reading,
             rows_done: 0,
             rows_total: 0,

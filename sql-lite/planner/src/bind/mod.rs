@@ -27,7 +27,7 @@ mod types;
 
 use std::collections::BTreeSet;
 
-use flotilla_sql_functions::context::Environment;
+use flotilla_sql_functions::context::{ActivityQuery, Environment};
 use flotilla_sql_functions::parse::LongLists;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Oid, ViewColumn, ViewLiterals, ViewSource, ViewType};
@@ -49,7 +49,8 @@ pub(crate) use self::stored::bind_readable_index;
 pub use self::stored::{ParsedExpr, bind_standalone, bind_table, parse_stored};
 use self::types::UserTypes;
 pub use self::types::bind_domain;
-use crate::plan::{Command, Expr, Node, OutputColumn, Plan, Statement, ValueRows};
+use crate::introspection::VirtualTable;
+use crate::plan::{Command, Expr, ExprKind, Node, OutputColumn, Plan, Statement, ValueRows};
 
 /// The state of binding one statement or one standalone expression. It is not used again after an error.
 struct Binder<'a> {
@@ -191,11 +192,26 @@ pub fn bind_with_lists(
         collation: binder.column_collation(column.var),
         source: binder.vars.source(column.var),
     });
+    let (mut operators, mut activity) = (0, ActivityQuery::default());
+    for node in Node::Plan(&plan).descendants() {
+        operators += usize::from(matches!(node, Node::Plan(_)));
+        match node {
+            Node::Plan(Plan::VirtualScan { table, .. }) => {
+                VirtualTable::by_id(*table).into_iter().for_each(|table| activity.add_for(table.name));
+            }
+            Node::Plan(Plan::ProjectSet { calls, .. }) => {
+                calls.iter().for_each(|(_, it)| activity.add_for(it.function.name))
+            }
+            Node::Expr(Expr { kind: ExprKind::Call(call), .. }) => activity.add_for(call.function.name),
+            _ => {}
+        }
+    }
     Ok(Statement {
         command,
         output: has_output.then(|| output.collect()),
         parameters: binder.parameters.finish(&mut plan)?,
-        operators: Node::Plan(&plan).descendants().filter(|node| matches!(node, Node::Plan(_))).count(),
+        operators,
+        activity,
         plan,
         vars: binder.vars.into_vars(),
         accesses: binder.relations.into_accesses(&binder.scope),

@@ -1,4 +1,4 @@
-//! The views of `pg_catalog` that show the sessions of this node, their locks, and what they have done.
+//! The views of `pg_catalog` that show the sessions, their locks, and what they have done.
 //!
 //! In the views about databases and background processes, a counter that Flotilla does not keep is zero. PostgreSQL
 //! never has NULL there, and exporters of metrics drop a row that does.
@@ -17,9 +17,9 @@ fn with(columns: &Row, rows: Vec<Row>) -> Vec<Row> {
 }
 
 pub(super) fn pg_stat_activity(env: &Environment) -> Result<Vec<Row>> {
-    let columns = "datid datname pid usesysid usename application_name client_addr client_port backend_start \
-        xact_start query_start state_change wait_event_type wait_event state backend_xid query";
-    Ok(with(&row! { backend_type: "client backend" }, session_rows(SessionTable::Activity, columns, env)?))
+    let columns = "datid datname pid usesysid usename application_name backend_xid query backend_start xact_start \
+        query_start state_change client_addr client_port wait_event_type wait_event state backend_type";
+    session_rows(SessionTable::Activity, columns, env)
 }
 
 pub(super) fn pg_stat_ssl(env: &Environment) -> Result<Vec<Row>> {
@@ -38,13 +38,14 @@ pub(super) fn pg_stat_gssapi(env: &Environment) -> Result<Vec<Row>> {
 
 pub(super) fn pg_stat_statements(env: &Environment) -> Result<Vec<Row>> {
     let columns = "userid dbid queryid query calls total_exec_time min_exec_time max_exec_time mean_exec_time rows \
-        errors retries round_trips";
+        errors retries round_trips lock_time storage_time consensus_time network_time admission_time retry_time";
     Ok(with(&row! { toplevel: true }, session_rows(SessionTable::StatementStatistics, columns, env)?))
 }
 
 /// In PostgreSQL, the query has a lock on this view, and some monitoring tools fail if they find no lock at all.
 pub(super) fn pg_locks(env: &Environment) -> Result<Vec<Row>> {
-    let columns = "locktype database relation classid objid objsubid virtualtransaction pid mode granted waitstart";
+    let columns = "locktype database relation classid objid objsubid page tuple transactionid virtualtransaction pid \
+        mode granted waitstart";
     let mut rows = session_rows(SessionTable::Locks, columns, env)?;
     rows.push(row! {
         locktype: "relation", database: env.database, pid: env.session()?.process_id(), mode: "AccessShareLock",

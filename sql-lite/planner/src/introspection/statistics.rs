@@ -1,11 +1,11 @@
-//! The views of `pg_catalog` that show the statistics of tables, as far as this node has them.
+//! The views of `pg_catalog` that show the statistics of tables.
 //!
-//! The counters of scans, blocks, vacuums and each kind of change are NULL. Zero would tell a tool that an index is
-//! unused, or that a table has not changed.
+//! The counters of blocks, vacuums and each kind of change are NULL. Zero would tell a tool that a table has not
+//! changed. So are the scans of temporary tables.
 
-use flotilla_sql_functions::context::Environment;
+use flotilla_sql_functions::context::{Environment, ScanCount, SessionState};
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::schema::{ColumnStatistics, Privilege, Relation};
+use flotilla_sql_types::schema::{ColumnStatistics, Oid, Privilege, Relation};
 use flotilla_sql_types::value::{Datum, to_text};
 
 use super::objects::{Class, indexes, sequences, user_tables};
@@ -93,12 +93,23 @@ fn distribution(column: &ColumnStatistics, rows: f64, env: &Environment) -> Resu
     })
 }
 
+/// Returns the number of scans of the relations `ids` and that of their rows, or NULLs if there are no counts.
+fn scans(ids: impl IntoIterator<Item = Oid>, session: &dyn SessionState) -> [Datum; 2] {
+    let counts = ids.into_iter().filter(|id| !id.is_temporary()).filter_map(|id| session.scan_count(id));
+    let sum = counts.reduce(|a, b| ScanCount { scans: a.scans + b.scans, rows: a.rows + b.rows });
+    [sum.map(|sum| sum.scans), sum.map(|sum| sum.rows)].map(|count| count.map(u64::cast_signed).into())
+}
+
 pub(super) fn pg_stat_user_tables(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
     let session = env.session()?;
     let rows = user_tables(classes).map(|table| {
         let last = env.statistics.get(table.header.id);
         let (manual, automatic) = last.map(|last| (last.manual_runs, last.automatic_runs)).unwrap_or_default();
+        let [seq_scan, seq_tup_read] = scans([table.header.id], session);
+        let named = table.indexes.iter().filter(|index| !index.name.is_empty());
+        let [idx_scan, idx_tup_fetch] = scans(named.map(|index| index.id), session);
         row! {
+            seq_scan: seq_scan, seq_tup_read: seq_tup_read, idx_scan: idx_scan, idx_tup_fetch: idx_tup_fetch,
             relid: table.header.id, schemaname: env.schema_name(table.header.parent),
             relname: table.header.name.as_str(), n_live_tup: env.statistics.of(table).map_or(0, |it| it.rows as i64),
             last_analyze: manual.last_time(), last_autoanalyze: automatic.last_time(), analyze_count: manual.count,
@@ -142,6 +153,15 @@ pub(super) fn index_names(classes: &[Class<'_>], env: &Environment) -> Result<Ve
         }
     });
     Ok(rows.collect())
+}
+
+pub(super) fn pg_stat_user_indexes(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {
+    let (mut rows, session) = (index_names(classes, env)?, env.session()?);
+    for (row, (_, index)) in rows.iter_mut().zip(indexes(classes)) {
+        let [idx_scan, entries] = scans([index.id], session);
+        row.extend(row! { idx_scan: idx_scan, idx_tup_read: entries.clone(), idx_tup_fetch: entries });
+    }
+    Ok(rows)
 }
 
 pub(super) fn sequence_names(classes: &[Class<'_>], env: &Environment) -> Result<Vec<Row>> {

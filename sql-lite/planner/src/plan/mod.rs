@@ -27,7 +27,7 @@ mod visit;
 
 use std::sync::Arc;
 
-use flotilla_sql_functions::context::Reservation;
+use flotilla_sql_functions::context::{ActivityQuery, Reservation};
 use flotilla_sql_types::schema::{DomainUse, Oid, Privilege};
 use flotilla_sql_types::value::Type;
 
@@ -63,6 +63,8 @@ pub struct Statement {
     pub accesses: Vec<Access>,
     /// Whether the plan modifies or locks rows, possibly in a CTE.
     pub writes: bool,
+    /// What the plan's views and functions show of the other nodes.
+    pub activity: ActivityQuery,
     pub memory: Reservation,
     pub(crate) uses: Derived<Uses>,
 }

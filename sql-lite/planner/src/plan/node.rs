@@ -214,6 +214,11 @@ pub struct Scan {
 }
 
 impl Scan {
+    /// Returns whether this is what PostgreSQL calls a sequential scan: one of all rows, in the order of storage.
+    pub fn is_sequential(&self) -> bool {
+        self.index == 0 && !self.reverse && self.ranges.iter().any(KeyRange::is_full)
+    }
+
     /// Returns a scan of the whole table.
     pub(crate) fn full(table: Arc<Table>, alias: String, columns: Vec<(usize, Var)>) -> Self {
         let ranges = vec![KeyRange { prefix: Vec::new(), lower: Bound::Unbounded, upper: Bound::Unbounded }];

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use flotilla_sql_functions::context::{Settings, Source, unknown_setting, value_text};
-use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
 use flotilla_sql_types::schema::{Defaults, DefaultsKind, Descriptor, Oid};
 use flotilla_system::auth::ADMIN;
 use pg_query::protobuf::{AlterDatabaseSetStmt, AlterRoleSetStmt, VariableSetKind, VariableSetStmt};
@@ -128,7 +128,13 @@ async fn check_value(editor: &mut Editor<'_>, name: &str, value: &str) -> Result
             }
             Ok(())
         }
-        _ => Settings::default().set(name, value, Source::Database, &editor.env().roles),
+        _ => {
+            let mut settings = Settings::default();
+            settings.set(name, value, Source::Database, &editor.env().roles)?;
+            let warning = settings.ignored_warning(name).map(|content| Notice { severity: Severity::Warning, content });
+            editor.result.notices.extend(warning);
+            Ok(())
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use flotilla_sql_types::schema::{Database, Descriptor, Oid, Regions, SurvivalGoa
 use flotilla_sql_types::value::parse_bool;
 use flotilla_system::nodes::Memberships;
 use flotilla_system::policies;
-use flotilla_types::RangeDescriptor;
+use flotilla_types::{ClusterVersion, RangeDescriptor};
 use pg_query::protobuf::{AlterDatabaseStmt, DefElem};
 
 use crate::ddl::editor::Editor;
@@ -37,7 +37,7 @@ pub(crate) async fn members(services: &DdlServices, router: &Router, deadline: D
 pub(crate) fn check_possible<'a>(
     regions: &Regions,
     tables: impl IntoIterator<Item = &'a Arc<Table>>,
-    members: &[Member],
+    (members, version): (&[Member], ClusterVersion),
 ) -> Result<()> {
     // A home that is not confined uses all regions, so that their names are checked.
     let default = home_in(regions, None, false);
@@ -46,7 +46,13 @@ pub(crate) fn check_possible<'a>(
         homes.insert(home_of_table(regions, table));
         homes.extend(table.homing.iter().flat_map(|it| &it.regions).map(|name| home_in(regions, Some(name), false)));
     }
-    let checked = homes.iter().try_for_each(|home| home.check(members).map(drop));
+    let checked = homes.iter().try_for_each(|home| match home.check(members) {
+        // The placement driver of 0.1 would try to place five voters.
+        Ok(policy) if policy != home.policy() && version < ClusterVersion::V0_2 => {
+            Err("surviving a region with three voters needs the upgrade to be finalized".to_owned())
+        }
+        checked => checked.map(drop).map_err(|reason| reason.to_string()),
+    });
     checked.map_err(|reason| {
         let error = error!(INVALID_PARAMETER_VALUE, "{reason}");
         let with_nodes = Regions { survive: SurvivalGoal::Node, ..regions.clone() };
@@ -62,7 +68,7 @@ pub(crate) fn check_possible<'a>(
 /// Runs [`check_possible`] for the present members.
 pub(in crate::ddl) async fn check(editor: &Editor<'_>, regions: &Regions, tables: &[Arc<Table>]) -> Result<()> {
     let members = members(editor.services, editor.txn().router(), editor.txn().deadline()).await?;
-    check_possible(regions, tables, &members)
+    check_possible(regions, tables, (&members, editor.txn().router().cluster_version()))
 }
 
 /// Returns `old` with the changes of those `options` that are among [`OPTIONS`].

@@ -49,11 +49,14 @@ pub(in crate::ddl) async fn placement(editor: &mut Editor<'_>) -> Result<()> {
     }
     let spans: Vec<_> = tables.iter().flat_map(|(_, homes)| homes).map(|(span, _)| span).collect();
     let layout = Layout::read(editor.services, editor.txn().router(), &spans).await?;
+    let members = members(editor.services, editor.txn().router(), editor.txn().deadline()).await?;
+    let mut policies = BTreeMap::new();
     for (table, homes) in &tables {
         // One range can hold several indexes.
         let mut by_region = BTreeMap::<&str, BTreeMap<_, bool>>::new();
         for (span, home) in homes {
-            let ranges = layout.ranges(span).iter().map(|range| (range.range, layout.is_placed(range, home)));
+            let policy = policies.entry(home).or_insert_with(|| home.policy().sized_for(&members));
+            let ranges = layout.ranges(span).iter().map(|range| (range.range, layout.is_placed(range, policy)));
             by_region.entry(&home.region).or_default().extend(ranges);
         }
         for (region, ranges) in by_region {

@@ -83,7 +83,7 @@ fn marker_key(marker: u32) -> Key {
     Key::new([relation_span(Oid::NONE).start.as_bytes(), b"j", &marker.to_be_bytes()].concat())
 }
 
-fn deadline(router: &Router) -> Duration {
+pub(super) fn deadline(router: &Router) -> Duration {
     router.clock().mono() + REQUEST_TIMEOUT
 }
 

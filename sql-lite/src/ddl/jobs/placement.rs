@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_kv::Router;
-use flotilla_placement::Home;
+use flotilla_placement::Policy;
 use flotilla_sql_exec::catalog::placement::{
     Homes, Records, home_in, home_of_table, homes_of_storage, record_id, to_policies,
 };
@@ -55,9 +55,8 @@ impl Layout {
         self.stores.get(&store)?.region_name()
     }
 
-    /// Returns whether the replicas of `range` are in the regions that `home` requires.
-    pub(crate) fn is_placed(&self, range: &RangeDescriptor, home: &Home) -> bool {
-        let policy = home.policy();
+    /// Returns whether the replicas of `range` are in the regions that `policy` requires.
+    pub(crate) fn is_placed(&self, range: &RangeDescriptor, policy: &Policy) -> bool {
         let localities = || range.replicas.iter().map(|replica| self.stores.get(&replica.store));
         let voters: Vec<_> = range.voters_incoming().filter_map(|replica| self.stores.get(&replica.store)).collect();
         let voters_in = |selector| voters.iter().filter(|locality| locality.matches(selector)).count();

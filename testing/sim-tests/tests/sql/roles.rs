@@ -128,7 +128,7 @@ fn an_administrator_has_only_the_privileges_of_the_assumed_role() {
         assert!(sql.run(&assumed, "SELECT * FROM t").is_empty());
         sql.run(&assumed, "BEGIN; SET LOCAL ROLE ann");
         assert_eq!(sql.run(&assumed, "SELECT * FROM t"), ["7"]);
-        assert_eq!(sql.run(&assumed, "SELECT count(*) FROM pg_stat_activity WHERE usename = 'root'"), ["1"]);
+        assert_eq!(sql.run(&assumed, "SELECT count(state) FROM pg_stat_activity WHERE usename = 'root'"), ["1"]);
         sql.run(&root, "REVOKE SELECT ON ann.t FROM ann");
         assert_eq!(sql.error(&assumed, "SELECT * FROM t"), "42501");
         sql.run(&assumed, "ROLLBACK; SET ROLE ann");
@@ -211,7 +211,7 @@ fn predefined_roles_show_and_signal_the_sessions_of_others() {
         let bob = sql.connect_as(1, "bob", "flotilla").unwrap();
         let [cancel_bob, cancel_root] =
             [&bob, &root].map(|it| format!("SELECT pg_cancel_backend({})", sql.run(it, "SELECT pg_backend_pid()")[0]));
-        let users = "SELECT DISTINCT usename FROM pg_stat_activity ORDER BY 1";
+        let users = "SELECT DISTINCT usename FROM pg_stat_activity WHERE state IS NOT NULL ORDER BY 1";
         assert_eq!(sql.run(&ann, users), ["ann"]);
         sql.run(&root, "GRANT pg_monitor TO ann");
         assert_eq!(sql.run(&ann, users), ["ann", "bob", "root"]);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flotilla_sim::{Cluster, RegionalCluster};
 use flotilla_system::events::EventLog;
+use flotilla_system::policies;
 use flotilla_system::settings::{self, Assignment};
 use flotilla_types::{Command, Read, StoreId};
 
@@ -194,5 +195,45 @@ fn the_sessions_of_a_node_share_blocks_of_the_sequence_of_a_table_homed_by_row()
         assert_eq!(sql.run(&b, next), ["100001"]);
         sql.run(&a, "ALTER SEQUENCE t_id_seq RESTART");
         assert_eq!(sql.run(&remote, next), ["1"]);
+    });
+}
+
+#[test]
+fn three_nodes_survive_a_region_and_an_insert_with_a_serial_key_takes_one_round_trip() {
+    with_stack(|| {
+        let one_way = Duration::from_millis(40);
+        let mut sql = SqlCluster::over_regions(1, 3, one_way, &[]);
+        let session = sql.connect(2);
+        sql.run(&session, "CREATE DATABASE homed WITH regions = 'eu,us,asia' survive = 'region'");
+        let homed = sql.connect_as(2, "root", "homed").unwrap();
+        sql.run(&homed, "CREATE TABLE t (k serial PRIMARY KEY)");
+        // The sequences of one column are older than the policy, and those of the other newer.
+        sql.run(&session, "CREATE TABLE t (k serial PRIMARY KEY)");
+        sql.run(&session, r#"ALTER TABLE t SET PLACEMENT POLICY '{"leaders": {"pinned": ["region=eu"]}}'"#);
+        sql.run(&session, "ALTER TABLE t ADD n int GENERATED ALWAYS AS IDENTITY");
+        sql.cluster.run_for(Duration::from_secs(60));
+        for session in [&session, &homed] {
+            for round in 0..10 {
+                let began = sql.cluster.now();
+                sql.run(session, "INSERT INTO t DEFAULT VALUES");
+                let took = sql.cluster.now() - began;
+                assert!(round < 3 || took < 3 * one_way, "insert {round} took {took:?}");
+                sql.cluster.run_for(Duration::from_millis(if round % 2 == 0 { 200 } else { 5000 }));
+            }
+        }
+        let count_policies = |sql: &mut SqlCluster| {
+            let read =
+                sql.cluster.call(1, TIMEOUT, |router, end| async move { Ok(policies::read(&router, end).await) });
+            read.unwrap().result.unwrap().unwrap().spans().len()
+        };
+        assert_eq!(count_policies(&mut sql), 3);
+        sql.run(&session, "ALTER SEQUENCE t_k_seq OWNED BY NONE");
+        assert_eq!(count_policies(&mut sql), 2);
+        sql.run(&session, "ALTER TABLE t RESET PLACEMENT POLICY");
+        assert_eq!(count_policies(&mut sql), 0);
+
+        sql.cluster.crash(2, Duration::from_secs(3600));
+        let survivor = sql.connect_as(1, "root", "homed").unwrap();
+        assert_eq!(sql.run(&survivor, "INSERT INTO t DEFAULT VALUES; SELECT count(*) FROM t"), ["11"]);
     });
 }

@@ -5,6 +5,7 @@
 //! nothing and must time out.
 
 use bytes::Bytes;
+use flotilla_sql_lite::ActivityQuery;
 use flotilla_system::nodes::Remaining;
 use flotilla_types::{ReportCursor, StoreId, StoreReport, Term};
 use futures::FutureExt;
@@ -24,6 +25,8 @@ pub(crate) enum Call {
     Remaining(StoreId, Responder<Remaining>),
     /// Commands for the sequencer of an etcd keyspace.
     Etcd(Bytes, Responder<Bytes>),
+    /// Requests the activity of the node's SQL engine and the lock waits of its ranges, as JSON.
+    Activity(ActivityQuery, Responder<Bytes>),
 }
 
 impl Call {
@@ -35,7 +38,7 @@ impl Call {
             Self::Leadership(responder) => responder.respond(Err(error)),
             Self::Report(_, responder) | Self::RelayReport(.., responder) => responder.respond(Err(error)),
             Self::Remaining(_, responder) => responder.respond(Err(error)),
-            Self::Etcd(_, responder) => responder.respond(Err(error)),
+            Self::Etcd(_, responder) | Self::Activity(_, responder) => responder.respond(Err(error)),
         }
     }
 }

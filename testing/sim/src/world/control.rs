@@ -26,8 +26,9 @@ impl World {
         let Some(node) = &mut host.node else { return };
         let peers = Peers::new(store, self.outbox.clone(), Arc::clone(&node.clock) as _, Arc::clone(&self.directory));
         let (services, tasks) = Services::new(node.router.clone(), peers, host.disk.boot, self.random.random());
-        node.scan_processor = Some(services.sql.scan_processor());
+        let engine = services.sql.clone();
         node.services = Some(services);
+        self.set_sql_engine(store, engine);
         tasks.into_iter().for_each(|task| self.executor.spawn(store, task));
     }
 
@@ -123,6 +124,13 @@ impl World {
             Call::Remaining(subject, responder) => {
                 self.ask_driver(caller, store, subject, responder);
                 return None;
+            }
+            Call::Activity(query, responder) => {
+                let (node, name) = (self.node(store)?, format!("node {}", store.0));
+                let report = node.sql.as_ref().map(|engine| engine.report_activity(query, store.into(), &name));
+                let mut report = report.unwrap_or_default();
+                report.waits = node.raftstore.lock_waits(self.now());
+                responder.respond(serde_json::to_vec(&report).map(Into::into).map_err(|error| error.to_string()))
             }
             Call::Etcd(request, responder) => {
                 self.serve_etcd(caller, store, request, responder);

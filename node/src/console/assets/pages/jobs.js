@@ -19,7 +19,7 @@ export const load = () => get("jobs");
 
 export const render = (response) => lastKnown(response, jobTables);
 
-function jobTables(jobs) {
+export function jobTables(jobs) {
   const unfinished = jobs.filter((job) => !job.finished);
   const finished = jobs.filter((job) => job.finished);
   const progress = ({ percent }) => [

@@ -13,7 +13,7 @@ export function render({ data, error }, parameters, { nodes }) {
     error && notice("Showing only the ranges with a replica on this node, as it sees them now", error),
     filters(
       "ranges",
-      input("Key prefix", { name: "prefix", value: prefix, placeholder: "orders/ or /sql/" }),
+      input("Key prefix", { name: "prefix", value: prefix, placeholder: "orders/ or /sql/db.public.table" }),
       input("Range id", { name: "range", value: range, type: "number", min: 1 }),
       select("Replica on", "node", node, [["", "Any node"], ...nodes.map(({ node: id }) => [id, `Node ${id}`])]),
       select("State", "problems", problems, [

@@ -13,11 +13,13 @@ const shortId = (id) => h("code", { title: id }, `${id.slice(0, 14)}…${id.slic
 
 export function render({ open, transactions, missing }) {
   const waits = transactions.flatMap(({ txn, waits_for }) => waits_for.map((wait) => ({ txn, ...wait })));
+  const byId = new Map(transactions.map((row) => [row.txn, row]));
+  const describe = (id) => (byId.has(id) ? owner(byId.get(id)) : shortId(id));
   return [
     missingNotice(missing),
     tableCard("Lock waits", waits, "No transaction is waiting for a lock.", [
-      ["Waiter", (row) => shortId(row.txn)],
-      ["Holder", (row) => shortId(row.holder)],
+      ["Waiter", (row) => describe(row.txn)],
+      ["Holder", (row) => describe(row.holder)],
       ["Key", (row) => code(row.key), "key"],
       ["Waiting for", (row) => duration(row.waiting_ms), "number"],
     ]),
@@ -25,7 +27,8 @@ export function render({ open, transactions, missing }) {
       ["Transaction", (row) => [shortId(row.txn), h("p.muted", `${row.isolation}, ${row.priority} priority`)]],
       ["State", (row) => transactionState(row, waits)],
       ["Age", (row) => duration(row.age_ms), "number"],
-      ["Coordinator", (row) => row.process],
+      ["Owner", owner],
+      ["Latest statement", (row) => row.statement && code(row.statement), "text"],
       ["Locks", (row) => number(row.locks), "number"],
       ["First locked keys", (row) => row.keys.map((key) => h("p", code(key))), "key"],
     ]),
@@ -33,9 +36,16 @@ export function render({ open, transactions, missing }) {
   ];
 }
 
-function transactionState({ txn, aborted, waits_for }, waits) {
+/** Says who runs a transaction, and where. */
+function owner({ user, application, pid, job, process }) {
+  const name = pid ? `pid ${pid}` : job ? `job ${job}` : user ? "API client" : "internal";
+  return [`${name} on ${process}`, h("p.muted", [user, application].filter(Boolean).join(", "))];
+}
+
+function transactionState({ txn, aborted, waits_for, state: session }, waits) {
   if (aborted) return state("critical", "aborted");
   if (waits_for.length > 0) return state("neutral", "waiting");
   const blocked = new Set(waits.filter((wait) => wait.holder === txn).map((wait) => wait.txn)).size;
-  return blocked > 0 ? state("warning", `blocking ${blocked}`) : state("active", "open");
+  const summary = blocked > 0 ? state("warning", `blocking ${blocked}`) : state("active", "open");
+  return [summary, h("p.muted", session)];
 }

@@ -37,15 +37,17 @@ mod status;
 mod transaction;
 
 use flotilla_sql_types::schema::Oid;
+use flotilla_types::Key;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::held::LockConditions;
 pub(super) use self::node::NodeLocks;
 pub use self::status::{LockStatus, LockTarget, SessionLocks};
 pub(super) use self::transaction::TxnLocks;
+use super::keys;
 
 /// The modes of a table lock, as in PostgreSQL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum LockMode {
     /// For reading rows.
     AccessShare,
@@ -106,6 +108,19 @@ pub(super) enum Level {
 pub(super) enum Access {
     Shared,
     Exclusive,
+}
+
+/// Returns the object to which `key` belongs, if it is the key of a table lock.
+pub(super) fn object_of_key(key: &Key) -> Option<Oid> {
+    match keys::decode(key.as_bytes().strip_prefix(keys::lock(&[]).as_bytes())?).ok()? {
+        LockId::Object(id, _)
+        | LockId::Grants(id)
+        | LockId::Writers(id, _)
+        | LockId::Name(id, _)
+        | LockId::Sharer(id, _)
+        | LockId::WaitingWriters(id) => Some(id),
+        LockId::Role(_) | LockId::Build(_) => None,
+    }
 }
 
 impl Level {

@@ -6,13 +6,14 @@ use std::sync::{Arc, Weak};
 use flotilla_sql_types::schema::Oid;
 use flotilla_types::Timestamp;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use super::transaction::Locks;
 use super::{Access, Level, LockId, LockMode};
 use crate::catalog::AdvisoryKey;
 
 /// What a lock protects.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockTarget {
     /// A relation, a schema or a database.
     Object(Oid),
@@ -21,7 +22,7 @@ pub enum LockTarget {
 }
 
 /// A lock that a session holds or waits for.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct LockStatus {
     pub target: LockTarget,
     pub mode: LockMode,
@@ -51,11 +52,11 @@ impl Drop for WaitGuard {
 }
 
 impl SessionLocks {
-    /// Returns the locks that are held, with only the strongest mode on each relation, and the one that is awaited.
-    pub fn list(&self) -> Vec<LockStatus> {
+    /// Returns the locks that are held, with only the strongest mode on each relation.
+    pub fn held(&self) -> Vec<LockStatus> {
         let (tables, mut others) = {
             let state = self.0.lock();
-            (state.tables.upgrade(), state.advisory.iter().copied().chain(state.awaited).collect())
+            (state.tables.upgrade(), state.advisory.clone())
         };
         let modes = tables.into_iter().flat_map(|tables| tables.strongest_modes());
         let mut all: Vec<_> =

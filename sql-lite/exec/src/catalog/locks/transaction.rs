@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use flotilla_kv::{Router, WaitHandle};
+use flotilla_kv::{Router, WaitHandle, WaitTimes};
 use flotilla_sql_functions::context::Reservation;
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_sql_types::schema::Oid;
@@ -203,6 +203,7 @@ impl TxnLocks {
         // `pg_locks` shows a wait for any part of a table lock as a wait for the mode that was requested.
         let modes = strongest(locks.iter().filter_map(|(id, access)| LockMode::of(id, *access)));
         let mut locks = self.0.state.lock().missing(locks);
+        let _timer = WaitTimes::count_as_lock_wait(&**self.0.txn.router().clock());
         let request = self.request(&locks).await?;
         let limits = TimeLimits { lock_timeout: timeout, ..self.0.txn.limits() };
         let mut has_waited = Box::pin(self.lock_in_bulk(&mut locks, request.as_ref())).await?;

@@ -1,4 +1,4 @@
-//! The parts of `pg_catalog` that need requests: sizes, the values of sequences, and the progress on other nodes.
+//! The parts of `pg_catalog` that need requests: sizes, and the values of sequences.
 
 mod sizes;
 
@@ -20,9 +20,6 @@ pub(super) async fn read_table(
     env: &Environment,
     txn: &Transaction,
 ) -> Result<Vec<Vec<Datum>>> {
-    if table.name.starts_with("pg_stat_progress_") {
-        env.session()?.fetch_progress().await;
-    }
     let mut rows = table.read(relations, env)?;
     if table.name == "pg_sequences" {
         let (position, values) = (table.position("last_value")?, last_values(relations, env, txn).await?);

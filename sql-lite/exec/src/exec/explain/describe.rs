@@ -37,10 +37,17 @@ pub(super) struct Item<'a> {
     pub(super) statistics: Option<&'a Statistics>,
     /// Includes the plan nodes that are shown as parts of this one.
     pub(super) spilled_bytes: u64,
+    pub(super) received_bytes: u64,
     pub(super) children: Vec<Self>,
 }
 
 impl Item<'_> {
+    /// Returns the bytes that this node and all below it have received from ranges, and those that they have spilled.
+    pub(super) fn total_bytes(&self) -> [u64; 2] {
+        let own = [self.received_bytes, self.spilled_bytes];
+        self.children.iter().map(Self::total_bytes).fold(own, |sum, child| [sum[0] + child[0], sum[1] + child[1]])
+    }
+
     fn new(node_type: &'static str) -> Self {
         Self { node_type, title: node_type.to_owned(), ..Self::default() }
     }
@@ -108,6 +115,7 @@ impl<'a> Describer<'a> {
         };
         (item.estimate, item.statistics) = (self.estimates.get(plan), self.profile.get(plan));
         item.spilled_bytes += item.statistics.map_or(0, |statistics| statistics.spilled_bytes);
+        item.received_bytes += item.statistics.map_or(0, |statistics| statistics.bytes_received);
         let mut pending = plan.exprs();
         pending.reverse();
         while let Some(expr) = pending.pop() {
@@ -209,7 +217,7 @@ impl<'a> Describer<'a> {
         let ranges: Vec<String> = scan.ranges.iter().map(|range| self.range(&scan.table, index, range)).collect();
         let is_full = ranges.iter().any(String::is_empty);
         let mut item = Item::new(match scan.index {
-            0 if is_full && !scan.reverse => "Seq Scan",
+            _ if scan.is_sequential() => "Seq Scan",
             1.. if scan.is_covering() => "Index Only Scan",
             _ => "Index Scan",
         });

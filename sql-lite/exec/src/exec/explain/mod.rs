@@ -9,6 +9,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_kv::WaitTimes;
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_functions::functions::Volatility;
 use flotilla_sql_planner::optimize::{Estimate, Estimates};
@@ -28,11 +29,14 @@ pub struct ExplainOptions {
     pub costs: bool,
     pub json: bool,
     pub timing: bool,
+    pub buffers: bool,
 }
 
 /// What `ANALYZE` measures for the whole statement.
 struct Totals {
     time: Duration,
+    /// The parts of `time`, in the order of [`WaitTimes::NAMES`].
+    waits: [Duration; 6],
     round_trips: u64,
     memory_kilobytes: usize,
     spilled_bytes: u64,
@@ -46,6 +50,9 @@ pub async fn explain(
     context: ExecContext,
 ) -> Result<Vec<String>> {
     context.authorize(&statement).await?;
+    if options.analyze {
+        context.collect_activity(&statement).await?;
+    }
     let mut runtime = Runtime::new(&statement, &parameters, &context);
     runtime.profile = Some(Profile::default());
     let totals = if options.analyze { Some(analyze(&statement.plan, &context, &mut runtime).await?) } else { None };
@@ -69,13 +76,15 @@ pub async fn explain(
 
 async fn analyze<'p>(plan: &'p Plan, context: &ExecContext, runtime: &mut Runtime<'p>) -> Result<Totals> {
     let (start, round_trips) = (context.env.clock.mono(), context.txn().round_trips());
-    let spilled_before = context.env.spill.written_bytes();
+    let (spilled_before, waits_before) = (context.env.spill.written_bytes(), WaitTimes::current().parts());
     let mut root = operators::Node::new(plan, runtime)?;
     root.open(runtime, Demand::All);
     while root.next(runtime).await? {}
     runtime.finish(plan).await?;
+    let waits = WaitTimes::current().parts();
     Ok(Totals {
         time: context.env.clock.mono().saturating_sub(start),
+        waits: std::array::from_fn(|at| waits[at].saturating_sub(waits_before[at])),
         round_trips: context.txn().round_trips() - round_trips,
         memory_kilobytes: context.memory.peak_bytes().div_ceil(1024),
         spilled_bytes: context.env.spill.written_bytes() - spilled_before,
@@ -110,6 +119,12 @@ fn spilled_kilobytes(bytes: u64) -> Option<u64> {
     (bytes > 0).then(|| bytes.div_ceil(1024))
 }
 
+/// Returns the counts for `BUFFERS`. There is no buffer pool, so these are the data that `item` and its inputs have
+/// received and spilled, in PostgreSQL's blocks.
+fn blocks(item: &Item<'_>, options: ExplainOptions) -> Option<[u64; 2]> {
+    (options.buffers && options.analyze).then(|| item.total_bytes().map(|bytes| bytes.div_ceil(8192)))
+}
+
 fn milliseconds(time: Duration) -> f64 {
     time.as_micros() as f64 / 1000.0
 }
@@ -131,6 +146,9 @@ fn text_lines(root: &Item<'_>, totals: Option<Totals>, options: ExplainOptions) 
         lines.push(format!("Peak Memory: {} kB", totals.memory_kilobytes));
         lines.extend(spilled_kilobytes(totals.spilled_bytes).map(|size| format!("Spilled: {size} kB")));
         if options.timing {
+            let wait = |(name, time)| format!("{name}={:.3}", milliseconds(time));
+            let waits: Vec<_> = WaitTimes::NAMES.into_iter().zip(totals.waits).map(wait).collect();
+            lines.push(format!("Waits: {} ms", waits.join(" ")));
             lines.push(format!("Execution Time: {:.3} ms", milliseconds(totals.time)));
         }
     }
@@ -162,6 +180,11 @@ fn write_item(item: &Item<'_>, mut indent: usize, options: ExplainOptions, lines
         lines.push(format!("{:indent$}{name}: {value}", ""));
     }
     lines.extend(spilled_kilobytes(item.spilled_bytes).map(|size| format!("{:indent$}Spilled: {size} kB", "")));
+    lines.extend(blocks(item, options).and_then(|blocks| match blocks {
+        [0, 0] => None,
+        [read, 0] => Some(format!("{:indent$}Buffers: shared read={read}", "")),
+        [read, written] => Some(format!("{:indent$}Buffers: shared read={read}, temp written={written}", "")),
+    }));
     for child in &item.children {
         write_item(child, indent, options, lines);
     }
@@ -181,6 +204,7 @@ fn json_document(
             document["Spilled"] = size.into();
         }
         if options.timing {
+            document["Waits"] = WaitTimes::NAMES.into_iter().zip(totals.waits.map(milliseconds)).collect();
             document["Execution Time"] = milliseconds(totals.time).into();
         }
     }
@@ -207,6 +231,10 @@ fn json_item(item: &Item<'_>, options: ExplainOptions) -> Value {
         fields.extend(options.timing.then(|| ("Actual Total Time", milliseconds(*time).into())));
     }
     fields.extend(spilled_kilobytes(item.spilled_bytes).map(|size| ("Spilled", size.into())));
+    if let Some([read, written]) = blocks(item, options) {
+        let counts = [("Shared Hit Blocks", 0), ("Shared Read Blocks", read), ("Temp Written Blocks", written)];
+        fields.extend(counts.map(|(name, count)| (name, count.into())));
+    }
     if !item.children.is_empty() {
         fields.push(("Plans", item.children.iter().map(|child| json_item(child, options)).collect()));
     }

@@ -20,6 +20,7 @@ use super::modify::top_modify;
 use super::rows::Rows;
 use super::scan::{Remaining, RepeatedScans};
 use super::subquery::{self, Subqueries};
+use crate::catalog::ScanTally;
 use crate::exec::ExecContext;
 use crate::exec::write::{Repetition, StatementWrites};
 
@@ -46,6 +47,7 @@ pub(in crate::exec) struct Runtime<'p> {
     statement: &'p Statement,
     pub(super) subqueries: Subqueries<'p>,
     pub(super) repeated_scans: RepeatedScans<'p>,
+    pub(super) scans: ScanTally<'p>,
     pub(super) ctes: Ctes<'p>,
     /// The virtual tables without keys that have been computed.
     pub(super) virtual_tables: BTreeMap<Oid, Rows>,
@@ -138,6 +140,7 @@ impl<'p> Runtime<'p> {
             statement,
             subqueries: Subqueries::default(),
             repeated_scans: RepeatedScans::default(),
+            scans: ScanTally::new(context.catalog.catalog()),
             ctes: Ctes::default(),
             virtual_tables: BTreeMap::new(),
             writes: None,
@@ -211,6 +214,11 @@ impl<'p> Runtime<'p> {
     /// Returns whether something outside `plan` may read `var`.
     pub(super) fn is_live(&self, var: Var, plan: &Plan) -> bool {
         self.statement.is_live(var, plan)
+    }
+
+    /// Returns the position of the counts of `scan` in `scans`.
+    pub(super) fn scan_slot(&mut self, scan: &Scan) -> usize {
+        self.scans.slot(ScanTally::id_of(&scan.table, scan.index, scan.is_sequential()))
     }
 
     /// Removes what has been preloaded for `scan`.

@@ -31,7 +31,7 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use flotilla_kv::{ChunkLimits, SpanScan};
-use flotilla_sql_functions::context::{ChargedBytes, Environment, Reservation};
+use flotilla_sql_functions::context::{ChargedBytes, Environment, Reservation, ScanCount};
 use flotilla_sql_types::codec::{
     IndexCodec, RowDecoder, existence, in_region, span_in_region, storage_span, write_sort_key,
 };
@@ -43,6 +43,7 @@ use flotilla_sql_types::value::{BaseType, Datum, Type, cast, is_noop_cast};
 use flotilla_types::{Isolation, Key, KeySpan, ScanOutput, Strength, Wait};
 
 use super::row::{index_codec, may_read, row_decoder, show, with_table};
+use crate::catalog::ScanTally;
 use crate::exec::ExecContext;
 use crate::exec::regions::{get_some_anywhere, regions};
 use crate::spill::{Sorted, Sorter};
@@ -305,6 +306,8 @@ impl Reference {
         context: &ExecContext,
     ) -> Result<Box<ChildScan<'a>>> {
         let (position, spans) = self.child_spans(wanted, &context.env)?;
+        let id = ScanTally::id_of(&self.child, position, wanted.and(self.child_index()).is_none());
+        context.catalog.catalog().count_scans(id, ScanCount { scans: spans.len() as u64, rows: 0 });
         protect_search(&spans, guards_max, self.parent.locality.is_global, context).await?;
         let columns: Vec<usize> = self.columns.iter().map(|pair| pair.child).collect();
         let decoder = index_codec(&self.child, position).decoder(&columns, &context.memory)?;

@@ -1,7 +1,9 @@
 //! The settings of PostgreSQL 15 that change nothing in Flotilla.
 //!
 //! Applications set them, and tools read them, so they are checked and shown as in PostgreSQL. A setting that would
-//! change a result accepts only its default. A read-only setting has Flotilla's value if it has a counterpart, the
+//! change a result accepts only its default, and one on which an operator would rely causes a warning.
+//!
+//! A read-only setting has Flotilla's value if it has a counterpart, the
 //! value that turns a feature off if Flotilla lacks that feature, and PostgreSQL's default otherwise.
 
 use super::kind::Kind::{self, Number, Only, Real};
@@ -41,6 +43,50 @@ pub(super) fn definitions() -> impl Iterator<Item = Definition> {
             category: "PostgreSQL Compatibility",
             ..setting(name, default, *kind, summary)
         })
+    })
+}
+
+/// Returns what to do instead, if somebody who changes the setting `name` would rely on its effect. The others turn off
+/// what Flotilla lacks, tune what it does not have, or request less than it does anyway.
+pub(super) fn alternative(name: &str) -> Option<&'static str> {
+    Some(match name {
+        "enable_hashagg"
+        | "enable_hashjoin"
+        | "enable_indexonlyscan"
+        | "enable_indexscan"
+        | "enable_nestloop"
+        | "enable_seqscan"
+        | "enable_sort"
+        | "from_collapse_limit"
+        | "join_collapse_limit" => "Run ANALYZE, and check the plan with EXPLAIN ANALYZE.",
+        "plan_cache_mode" => "To plan each execution again, turn flotilla.enable_plan_cache off.",
+        "default_statistics_target" => "ANALYZE always takes a sample of the same size.",
+        "maintenance_work_mem" => "Index builds use work_mem, and then temporary files.",
+        "debug_print_parse"
+        | "debug_print_plan"
+        | "debug_print_rewritten"
+        | "log_executor_stats"
+        | "log_min_duration_sample"
+        | "log_min_error_statement"
+        | "log_parameter_max_length_on_error"
+        | "log_parser_stats"
+        | "log_planner_stats"
+        | "log_statement_sample_rate"
+        | "log_statement_stats"
+        | "log_temp_files"
+        | "log_transaction_sample_rate" => "Use log_min_duration_statement, or EXPLAIN ANALYZE.",
+        "log_min_messages" => "The environment variable RUST_LOG selects what a node logs.",
+        "log_connections" | "log_disconnections" => "The audit log has the logins.",
+        "tcp_keepalives_count" | "tcp_keepalives_idle" | "tcp_keepalives_interval" | "tcp_user_timeout" => {
+            "The server uses fixed keepalives. To end idle sessions, set idle_in_transaction_session_timeout."
+        }
+        "track_activities" => "Only members of a session's role and of pg_read_all_stats see its statements.",
+        "ignore_checksum_failure" | "ignore_system_indexes" | "zero_damaged_pages" => {
+            "Replace a node whose files are damaged, or restore a backup."
+        }
+        _ if name.starts_with("auto_explain.") => "Use log_min_duration_statement, and then EXPLAIN ANALYZE.",
+        _ if name.starts_with("pgaudit.") => "Use the audit log, or log_statement.",
+        _ => return None,
     })
 }
 
@@ -159,25 +205,19 @@ const SUPERUSER: Group = &[
     ("backtrace_functions", "", TEXT),
     ("commit_delay", "0", Number(NONE, 0, 100_000)),
     ("compute_query_id", "auto", choice(&["auto", "regress", "on", "off"])),
-    ("deadlock_timeout", "1s", Number(MILLISECONDS, 1, MAX)),
     ("debug_discard_caches", "0", Number(NONE, 0, 0)),
     ("dynamic_library_path", "", TEXT),
     ("ignore_checksum_failure", "off", SWITCH),
     ("jit_dump_bitcode", "off", SWITCH),
     ("lo_compat_privileges", "off", SWITCH),
-    ("log_duration", "off", SWITCH),
     ("log_error_verbosity", "default", choice(&["terse", "default", "verbose"])),
     ("log_executor_stats", "off", SWITCH),
-    ("log_lock_waits", "off", SWITCH),
     ("log_min_duration_sample", "-1", Number(MILLISECONDS, -1, MAX)),
-    ("log_min_duration_statement", "-1", Number(MILLISECONDS, -1, MAX)),
     ("log_min_error_statement", "error", choice(LOG_LEVELS)),
     ("log_min_messages", "warning", choice(LOG_LEVELS)),
-    ("log_parameter_max_length", "-1", Number(BYTES, -1, 1_073_741_823)),
     ("log_parser_stats", "off", SWITCH),
     ("log_planner_stats", "off", SWITCH),
     ("log_replication_commands", "off", SWITCH),
-    ("log_statement", "none", choice(&["none", "ddl", "mod", "all"])),
     ("log_statement_sample_rate", "1", Real(NONE, 0.0, 1.0)),
     ("log_statement_stats", "off", SWITCH),
     ("log_temp_files", "-1", Number(KILOBYTES, -1, MAX)),

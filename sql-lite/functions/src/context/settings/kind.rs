@@ -71,7 +71,9 @@ pub(super) enum Kind {
     Bool(fn(&mut Settings, bool)),
     /// An integer between two inclusive bounds.
     Integer(i32, i32, fn(&mut Settings, i32)),
-    /// An integer between two inclusive bounds, which has no effect.
+    /// Likewise, with a unit.
+    Amount(Unit, i32, i32, fn(&mut Settings, i32)),
+    /// Likewise, without an effect.
     Number(Unit, i32, i32),
     /// Likewise, with a fraction.
     Real(Unit, f64, f64),
@@ -89,7 +91,7 @@ pub(super) enum Kind {
 impl Kind {
     const fn unit(&self) -> Unit {
         match self {
-            Self::Number(unit, ..) | Self::Real(unit, ..) => *unit,
+            Self::Amount(unit, ..) | Self::Number(unit, ..) | Self::Real(unit, ..) => *unit,
             Self::Timeout(_) => MILLISECONDS,
             Self::Memory(_) | Self::Limit(_) => KILOBYTES,
             _ => NONE,
@@ -102,7 +104,7 @@ impl Kind {
 
     const fn integer_bounds(&self) -> Option<(i32, i32)> {
         match *self {
-            Self::Integer(min, max, _) | Self::Number(_, min, max) => Some((min, max)),
+            Self::Integer(min, max, _) | Self::Amount(_, min, max, _) | Self::Number(_, min, max) => Some((min, max)),
             Self::Timeout(_) => Some((0, i32::MAX)),
             Self::Memory(_) => Some((KILOBYTES_MIN, i32::MAX)),
             Self::Limit(_) => Some((-1, i32::MAX)),
@@ -135,7 +137,12 @@ impl Definition {
             Kind::Fixed | Kind::Only if ["on", "off"].contains(&self.default) => "bool",
             Kind::Fixed | Kind::Only if self.default.parse::<i32>().is_ok() => "integer",
             Kind::Fixed | Kind::Only | Kind::Text(_) => "string",
-            Kind::Integer(..) | Kind::Number(..) | Kind::Timeout(_) | Kind::Memory(_) | Kind::Limit(_) => "integer",
+            Kind::Integer(..)
+            | Kind::Amount(..)
+            | Kind::Number(..)
+            | Kind::Timeout(_)
+            | Kind::Memory(_)
+            | Kind::Limit(_) => "integer",
         }
     }
 
@@ -174,7 +181,9 @@ impl Definition {
                 return if is_valid { Ok(unit.show(value)) } else { Err(self.out_of_range(&show_real(value))) };
             }
             Kind::Number(..) => self.integer(text)?,
-            Kind::Integer(_, _, store) => self.integer(text).inspect(|value| store(settings, *value))?,
+            Kind::Integer(_, _, store) | Kind::Amount(_, _, _, store) => {
+                self.integer(text).inspect(|value| store(settings, *value))?
+            }
             Kind::Timeout(store) => self.integer(text).inspect(|value| {
                 store(settings, (*value > 0).then(|| Duration::from_millis(value.unsigned_abs().into())));
             })?,

@@ -77,6 +77,7 @@ pub struct Settings {
     pub fence: Option<(Arc<str>, Timestamp)>,
     /// The least important notice that the client receives, or `None` if it receives none.
     pub notice_level: Option<Severity>,
+    pub log: LogSettings,
     default_modes: TransactionModes,
     /// The modes of the current transaction, if they may differ from the defaults.
     modes: Option<TransactionModes>,
@@ -87,6 +88,30 @@ pub struct Settings {
     /// The first [`CHANGED_MAX`] custom names that the session has set, with their memory. All clones share them,
     /// because in PostgreSQL such a setting stays defined, and empty, after a rollback or `RESET ALL`.
     custom_names: Arc<Mutex<BTreeMap<String, Reservation>>>,
+}
+
+/// The settings that select the statements for the node's log.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LogSettings {
+    /// `log_min_duration_statement`.
+    pub min_duration: Option<Duration>,
+    /// `log_duration`.
+    pub durations: bool,
+    /// The last class that `log_statement` includes.
+    pub statements: Option<StatementClass>,
+    pub lock_waits: bool,
+    pub deadlock_timeout: Duration,
+    /// `log_parameter_max_length`.
+    pub value_bytes: usize,
+}
+
+/// The kinds of statement that `log_statement` tells apart.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StatementClass {
+    SchemaChange,
+    Write,
+    #[default]
+    Other,
 }
 
 /// Where the value of a setting comes from. A later one takes precedence.
@@ -167,6 +192,7 @@ impl Default for Settings {
             enable_plan_cache: true,
             fence: None,
             notice_level: Some(Severity::Notice),
+            log: LogSettings { deadlock_timeout: Duration::from_secs(1), ..LogSettings::default() },
             default_modes: TransactionModes::default(),
             modes: None,
             changed: RedBlackTreeMapSync::default(),
@@ -251,6 +277,20 @@ impl Settings {
 
     pub fn source(&self, name: &str) -> Source {
         self.changed.get(&name.to_ascii_lowercase()).map_or(Source::Default, |(_, source)| *source)
+    }
+
+    /// Returns a warning if the setting `name` has a value whose effect somebody would expect in vain.
+    pub fn ignored_warning(&self, name: &str) -> Option<SqlError> {
+        let name = name.to_ascii_lowercase();
+        let (hint, (value, _)) = (inert::alternative(&name)?, self.changed.get(&name)?);
+        let is_changed = Definition::find(&name).map_or("", |definition| definition.default) != value;
+        is_changed.then(|| error!(WARNING, "parameter \"{name}\" has no effect in Flotilla").with_hint(hint))
+    }
+
+    /// Returns [`Self::ignored_warning`] for the settings of the startup message.
+    pub fn startup_warnings(&self) -> impl Iterator<Item = SqlError> {
+        let given = self.changed.iter().filter(|(_, (_, source))| *source == Source::Client);
+        given.filter_map(|(name, _)| self.ignored_warning(name))
     }
 
     /// Fails unless a client may change the setting `name` through `source`.

@@ -1,14 +1,15 @@
 //! The definitions of the settings that Flotilla implements.
 
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use flotilla_sql_types::error::{Result, Severity, SqlError};
 use flotilla_sql_types::schema::take_identifier;
 use flotilla_sql_types::value::{DateFormat, DateOrder, IntervalStyle, TimeZone};
 use flotilla_types::{Fence, Isolation};
 
-use super::kind::{Kind, invalid_value, unsupported_value};
-use super::{Pushdown, Settings, TransactionModes, inert};
+use super::kind::{BYTES, Kind, MILLISECONDS, invalid_value, unsupported_value};
+use super::{Pushdown, Settings, StatementClass, TransactionModes, inert};
 
 /// All definitions, sorted by their names in lower case.
 static ALL: LazyLock<Vec<Definition>> = LazyLock::new(|| {
@@ -125,6 +126,13 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         Kind::Text(date_style),
         "The output format of dates, and the field order of input.",
     ),
+    setting(
+        "deadlock_timeout",
+        "1s",
+        Kind::Amount(MILLISECONDS, 1, i32::MAX, |s, ms| s.log.deadlock_timeout = Duration::from_millis(ms as u64)),
+        "The wait from which log_lock_waits applies. Deadlocks are detected sooner.",
+    )
+    .for_administrators(),
     setting("default_table_access_method", "heap", Kind::Only, "The access method of new tables."),
     setting("default_tablespace", "", Kind::Only, "The tablespace of new tables."),
     setting(
@@ -226,6 +234,43 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         Kind::Timeout(|s, value| s.lock_timeout = value),
         "The maximum time that a statement waits for a lock.",
     ),
+    setting(
+        "log_duration",
+        "off",
+        Kind::Bool(|s, value| s.log.durations = value),
+        "Whether all statements are logged.",
+    )
+    .for_administrators(),
+    setting(
+        "log_lock_waits",
+        "off",
+        Kind::Bool(|s, value| s.log.lock_waits = value),
+        "Whether waits for locks are logged once they have lasted for deadlock_timeout.",
+    )
+    .for_administrators(),
+    setting(
+        "log_min_duration_statement",
+        "-1",
+        Kind::Amount(MILLISECONDS, -1, i32::MAX, |s, ms| {
+            s.log.min_duration = ms.try_into().ok().map(Duration::from_millis)
+        }),
+        "The duration from which statements are logged. Unless it is set, log.slow_request_threshold applies.",
+    )
+    .for_administrators(),
+    setting(
+        "log_parameter_max_length",
+        "0",
+        Kind::Amount(BYTES, -1, (1 << 30) - 1, |s, bytes| s.log.value_bytes = bytes.try_into().unwrap_or(usize::MAX)),
+        "The logged length of each parameter. With 0, statements are logged without parameters and constants.",
+    )
+    .for_administrators(),
+    setting(
+        "log_statement",
+        "none",
+        Kind::Enum(&["none", "ddl", "mod", "all"], log_statement),
+        "The statements to log.",
+    )
+    .for_administrators(),
     setting("max_identifier_length", "63", Kind::Fixed, "The maximum size of a name, in bytes."),
     setting("max_index_keys", "32", Kind::Fixed, "The maximum number of keys of an index."),
     setting("password_encryption", "scram-sha-256", Kind::Only, "The algorithm that hashes passwords."),
@@ -330,6 +375,15 @@ impl TransactionModes {
             Isolation::ReadCommitted => "read committed",
         }
     }
+}
+
+fn log_statement(settings: &mut Settings, value: &str) {
+    settings.log.statements = match value {
+        "ddl" => Some(StatementClass::SchemaChange),
+        "mod" => Some(StatementClass::Write),
+        "all" => Some(StatementClass::Other),
+        _ => None,
+    };
 }
 
 fn message_level(settings: &mut Settings, level: &str) {

@@ -77,6 +77,7 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     stable("pg_stat_clear_snapshot", &[], VOID, |_| Ok("".into())),
     stable("pg_stat_force_next_flush", &[], VOID, |_| Ok("".into())),
     stable("pg_stat_get_snapshot_timestamp", &[], TIMESTAMPTZ, null),
+    stable("pg_stat_get_numscans", &[OID], INT8, scans),
     stable("pg_stat_get_live_tuples", &[OID], INT8, live_rows),
     stable("pg_stat_get_mod_since_analyze", &[OID], INT8, changed_rows),
     stable("pg_stat_get_analyze_count", &[OID], INT8, |args| Ok(analyses(args)?.0.count.into())),
@@ -92,7 +93,7 @@ macro_rules! missing_counters {
 }
 
 pub(in crate::functions) const MISSING_COUNTERS: &[Function] = missing_counters! {
-    numscans tuples_returned tuples_fetched tuples_inserted tuples_updated tuples_deleted tuples_hot_updated dead_tuples
+    tuples_returned tuples_fetched tuples_inserted tuples_updated tuples_deleted tuples_hot_updated dead_tuples
     ins_since_vacuum blocks_fetched blocks_hit vacuum_count autovacuum_count xact_numscans xact_tuples_returned
     xact_tuples_fetched xact_tuples_inserted xact_tuples_updated xact_tuples_deleted xact_tuples_hot_updated
     xact_blocks_fetched xact_blocks_hit function_calls xact_function_calls
@@ -170,6 +171,10 @@ fn size_bytes(args: Args<'_>) -> Result<Datum> {
 fn live_rows(args: Args<'_>) -> Result<Datum> {
     let Some(Relation::Table(table)) = args.env.relation(oid(&args[0])?) else { return Ok(0.into()) };
     Ok(args.env.statistics.of(table).map_or(0, |statistics| statistics.rows as i64).into())
+}
+
+fn scans(args: Args<'_>) -> Result<Datum> {
+    Ok(args.env.session()?.scan_count(oid(&args[0])?).map(|count| count.scans.cast_signed()).into())
 }
 
 fn changed_rows(args: Args<'_>) -> Result<Datum> {

@@ -266,8 +266,7 @@ fn field(view: &str, key: &str, column: &str, args: Args<'_>) -> Result<Datum> {
 }
 
 fn current_query(args: Args<'_>) -> Result<Datum> {
-    let own = Args { values: &[args.env.session()?.process_id().into()], ..args };
-    field("pg_stat_activity", "pid", "query", own)
+    Ok(args.env.session()?.current_query().into())
 }
 
 fn backend_ids(args: Args<'_>) -> Result<RowSet> {

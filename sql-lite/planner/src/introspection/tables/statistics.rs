@@ -74,13 +74,13 @@ pub(super) const TABLES: &[VirtualTable] = tables! {
         relid: Id,
         relname: Name in schemaname,
     ] { ..TABLE_BLOCKS }
-    12183 pg_stat_all_indexes = statistics::index_names [
+    12183 pg_stat_all_indexes = statistics::pg_stat_user_indexes [
         relid: Id,
         indexrelid: Part,
         relname: Name in schemaname,
         indexrelname: IndexName in schemaname,
     ] { ..INDEX_COUNTERS }
-    12192 pg_stat_user_indexes = statistics::index_names [
+    12192 pg_stat_user_indexes = statistics::pg_stat_user_indexes [
         relid: Id,
         indexrelid: Part,
         relname: Name in schemaname,
@@ -142,7 +142,8 @@ pub(super) const TABLES: &[VirtualTable] = tables! {
         wal_records wal_fpi: INT8, wal_bytes: NUMERIC, jit_functions: INT8, jit_generation_time: FLOAT8,
         jit_inlining_count: INT8, jit_inlining_time: FLOAT8, jit_optimization_count: INT8,
         jit_optimization_time: FLOAT8, jit_emission_count: INT8, jit_emission_time: FLOAT8,
-        errors retries round_trips: INT8,
+        errors retries round_trips: INT8, lock_time storage_time consensus_time network_time admission_time
+        retry_time: FLOAT8,
     }
     // These have exactly one row in PostgreSQL, on which monitoring tools rely.
     12285 pg_stat_archiver = activity::pg_stat_archiver {

@@ -163,6 +163,7 @@ impl StartedBuild {
         let command = if self.is_concurrent { "CREATE INDEX CONCURRENTLY" } else { "CREATE INDEX" };
         let progress = context::Progress {
             index: self.work.index,
+            job: Some(self.job.0),
             phase,
             rows_done: rows + run.scanned,
             rows_total: self.work.estimated_rows,

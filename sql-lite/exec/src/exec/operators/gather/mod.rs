@@ -150,7 +150,11 @@ impl<'p> Gather<'p> {
         let source = Source { plan: self.pipeline.scan_node, scan: self.pipeline.scan, txn };
         let rows_max = self.demand.chunk_rows(*full_requests).filter(|_| !self.pipeline.is_blocking());
         *output = Bytes::new();
-        let (mut bytes, rows_read) = match reader.next(source, rows_max, runtime).await? {
+        let start = runtime.start_timer();
+        let received = reader.next(source, rows_max, runtime).await?;
+        // The nodes run the steps together, so each is shown with the time of all.
+        self.pipeline.nodes.iter().for_each(|node| runtime.record_call(node, start, false));
+        let (mut bytes, rows_read) = match received {
             Some(ScanOutput::Processed { output, rows_read }) => (output, rows_read),
             Some(ScanOutput::Declined) => return self.continue_locally(runtime),
             Some(ScanOutput::Rows(_)) | None => return Ok(()),
@@ -161,6 +165,8 @@ impl<'p> Gather<'p> {
         let mut counts = bytes.split_off(length.ok_or_else(|| SqlError::internal("a program's output is truncated"))?);
         runtime.record(source.plan, |statistics| statistics.rows += rows_read);
         runtime.repeated_scans.count_rows(source.scan, rows_read);
+        let slot = runtime.scan_slot(source.scan);
+        runtime.scans.at(slot).rows += rows_read;
         for step in self.pipeline.steps() {
             let count = counts.get_u64_le();
             runtime.record(step, |statistics| statistics.rows += count);

@@ -52,9 +52,10 @@ fn values_of(rows: Vec<Option<Row>>) -> Vec<Option<Bytes>> {
     rows.into_iter().map(|row| row.map(|row| row.value)).collect()
 }
 
-/// Evaluates the ranges of the scan node `plan` on the current slots, and records them for `EXPLAIN ANALYZE`.
+/// Evaluates the ranges of the scan node `plan` on the current slots, and records the start for the statistics.
 pub(super) async fn start_spans<'p>(plan: &Plan, scan: &'p Scan, runtime: &mut Runtime<'p>) -> Result<Vec<KeySpan>> {
-    let spans = evaluate_spans(scan, runtime).await?;
+    let (spans, slot) = (evaluate_spans(scan, runtime).await?, runtime.scan_slot(scan));
+    runtime.scans.at(slot).scans += 1;
     runtime.record(plan, |statistics| {
         statistics.spans.get_or_insert_with(|| describe_spans(scan, &spans));
     });
@@ -118,6 +119,8 @@ pub(super) struct IndexScan<'p> {
     /// The number of requests that have returned as many rows as their limit allowed.
     full_requests: u32,
     yielded: usize,
+    /// The result of [`Runtime::scan_slot`], once the scan has been opened.
+    slot: usize,
 }
 
 impl<'p> IndexScan<'p> {
@@ -145,6 +148,7 @@ impl<'p> IndexScan<'p> {
             fetch_keys: FETCH_KEYS_MAX / 2,
             full_requests: 0,
             yielded: 0,
+            slot: 0,
         })
     }
 
@@ -561,7 +565,7 @@ impl<'p> Operator<'p> for IndexScan<'p> {
             self.fetched.clear();
             self.spans_memory.clear();
         }
-        (self.demand, self.full_requests, self.yielded) = (demand, 0, 0);
+        (self.demand, self.full_requests, self.yielded, self.slot) = (demand, 0, 0, runtime.scan_slot(self.scan));
     }
 
     async fn next(&mut self, runtime: &mut Runtime<'p>) -> Result<bool> {
@@ -589,6 +593,7 @@ impl<'p> Operator<'p> for IndexScan<'p> {
             return Ok(Some(false));
         }
         self.yielded += 1;
+        runtime.scans.at(self.slot).rows += 1;
         Ok(Some(true))
     }
 }
