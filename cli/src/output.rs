@@ -92,7 +92,14 @@ fn ignore_closed_pipe(shown: Result<(), Failure>) -> Result<(), Failure> {
 
 /// Formats a borderless table with one line per row, without a final newline. Numeric columns are right-aligned.
 pub(crate) fn table_text(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let rows: Vec<Vec<String>> = rows.collect();
+    // Users choose the names of tables and much else. With control characters, they could forge output.
+    let escape = |cell: String| match cell.contains(char::is_control) {
+        true => {
+            cell.chars().map(|c| if c.is_control() { c.escape_default().collect() } else { String::from(c) }).collect()
+        }
+        false => cell,
+    };
+    let rows: Vec<Vec<String>> = rows.map(|row| row.into_iter().map(escape).collect()).collect();
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(header);
     for (i, column) in table.column_iter_mut().enumerate() {

@@ -117,9 +117,9 @@ async fn txn_ls_shows_sessions_and_the_names_of_keys() {
     let listed = flotilla(&cluster, &["txn", "ls"]).await;
     let lines: Vec<String> = done(&listed).lines().map(|it| Vec::from_iter(it.split_whitespace()).join(" ")).collect();
     let (older, younger) = ("00000000000000000000000000000000", "01010101010101010101010101010101");
-    assert_eq!(lines[1], format!("{older} 2.0s 1 app web 7 active 5 /user/a,… - DELETE [2J"));
+    assert_eq!(lines[1], format!("{older} 2.0s 1 app web 7 active 5 /user/a,… - DELETE \\u{{1b}}[2J"));
     let wait = "/sql/shop.public.orders@pk/k held by pid 7";
-    assert_eq!(lines[2], format!("{younger} 1.0s 2 app web 8 active 5 /user/a,… {wait} DELETE [2J"));
+    assert_eq!(lines[2], format!("{younger} 1.0s 2 app web 8 active 5 /user/a,… {wait} DELETE \\u{{1b}}[2J"));
     assert_eq!(lines.len(), 3);
     let one = flotilla(&cluster, &["txn", "ls", "--node", "2", "--json"]).await;
     let one: serde_json::Value = serde_json::from_str(done(&one)).unwrap();

@@ -128,13 +128,13 @@ def blocked_migration(site):
 def missing_index(site):
     first, _, third = site.nodes
     with site.connect(first, user="root") as connection:
-        connection.execute("SELECT pg_stat_statements_reset()")
+        connection.execute("CREATE EXTENSION pg_stat_statements; SELECT pg_stat_statements_reset()")
     with site.connect(first) as connection:
         for customer in range(20):
             connection.execute("SELECT id FROM orders WHERE customer = %s", [customer])
         plan = connection.execute("EXPLAIN (ANALYZE, BUFFERS) SELECT id FROM orders WHERE customer = 1").fetchall()
     plan = "\n".join(line for (line,) in plan)
-    require(re.search(r"Seq Scan on orders .*actual time=[\d.]+\.\.[1-9]", plan) and "Buffers:" in plan, plan)
+    require(re.search(r"Seq Scan on orders .*actual time=[1-9]", plan) and "Buffers:" in plan, plan)
     Operator(site, first, "A slow query").finds(0, r"(?i)^SELECT id FROM orders WHERE customer = \S+ \| 20 ")
     operator = Operator(site, third, "A slow query")
     operator.finds(1, r"\Aorders \| 2\d \| 1\d{6} ")

@@ -55,6 +55,14 @@ impl Key {
         &self.0
     }
 
+    /// Returns the key for a report to operators. One of more than 128 bytes is cut off there, and ends with a hash.
+    #[must_use]
+    pub fn abbreviated(&self) -> Self {
+        let Some((start, rest @ [_, ..])) = self.0.split_at_checked(128) else { return self.clone() };
+        let hash = rest.iter().fold(0, |hash, byte| crate::stable_hash(hash, (*byte).into()));
+        Self::new([start, &hash.to_be_bytes()].concat())
+    }
+
     /// Converts the key into its bytes, including the keyspace byte, without copying.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
@@ -196,7 +204,7 @@ impl fmt::Display for Key {
         // An addressing record has the end key of its range.
         while let [level @ (0x01 | 0x02), end @ ..] = bytes {
             write!(f, "/meta{level}")?;
-            if !matches!(end, [0x01..=0x03 | 0x08 | 0x0c | 0x0e, ..] | [0x10, 0, 0, 0, 0, ..]) {
+            if !matches!(end, [0x01..=0x03 | 0x08 | 0x0c | 0x0e, ..] | [0x10] | [0x10, 0, 0, 0, 0, ..]) {
                 f.write_str("/")?;
             }
             bytes = end;
@@ -204,6 +212,7 @@ impl fmt::Display for Key {
         let (name, body, write): (_, _, Write) = match bytes {
             [] if self.0.is_empty() => return f.write_str("Min"),
             [0xff] => return f.write_str("Max"),
+            [0x10] => return f.write_str("/user"),
             [0x10, 0, 0, 0, 1] => return f.write_str("UserMax"),
             [0x03, body @ ..] => ("/system/", body, write_escaped),
             [0x08, body @ ..] => ("/sql/", body, write_sql),
@@ -581,6 +590,7 @@ mod tests {
             (keys::etcd_span("k8s").end, "/etcd/k8s/Max"),
             (keys::coordination(&["queue/é\0t".as_bytes()]), "/coordination/queue/é/t"),
             (keys::META2, "/meta2/"),
+            (keys::USER, "/user"),
             (keys::meta_record(&keys::USER, &Key::MAX).unwrap(), "/meta2/Max"),
         ];
         for (key, text) in cases {

@@ -104,6 +104,10 @@ fn exit_status(outcome: Result<Outcome, Failure>) -> ExitCode {
 /// Returns a [`Failure`] if the command failed or its result is incomplete.
 pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Outcome, Failure> {
     let mut common = command.common().clone();
+    // This one uses only the etcd API, and so needs neither --host nor its credentials.
+    if let Command::Etcd(Etcd { command: EtcdCommand::Export(args), .. }) = &command {
+        return etcd::export::run(args, common.timeout(), &mut Output { to, json: common.json }).await;
+    }
     // For these commands, --password-file contains the new password and not the caller's.
     let sets_password = matches!(
         &command,
@@ -111,14 +115,12 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
     );
     let new_password_file = common.security.password_file.take_if(|_| sets_password);
     // Node discovery pays off only for commands that send many requests. A decommission needs it, because it may remove
-    // the node that --host names, and `txn` because it queries every node. Commands that run indefinitely must
-    // outlast the node that they started with.
+    // the node that --host names. Commands that run indefinitely must outlast the node that they started with.
     let needs_discovery = matches!(
         &command,
         Command::Kv(Kv { command: KvCommand::Import(_) | KvCommand::Export(_), .. })
             | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
             | Command::Etcd(Etcd { command: EtcdCommand::Import(_) | EtcdCommand::Drop { .. }, .. })
-            | Command::Txn(_)
             | Command::Backup(_)
             | Command::Restore(_)
             | Command::Watch(_)

@@ -63,10 +63,10 @@ fn row(open: &Value) -> Vec<String> {
     ]
 }
 
-/// Formats text that a client has chosen. With control characters, it could forge output on the terminal.
+/// Shortens text that a client has chosen.
 fn one_line(text: &Value) -> String {
     let text = cell(text);
-    let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
+    let words = text.split_whitespace();
     let line = Vec::from_iter(words).join(" ");
     line.char_indices().nth(STATEMENT_CHARS_MAX).map_or_else(|| line.clone(), |(end, _)| format!("{}…", &line[..end]))
 }

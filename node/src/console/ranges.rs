@@ -114,6 +114,9 @@ pub(super) fn parse_key(text: &str, names: &KeyNames) -> Key {
     if let Some((name, row)) = text.strip_prefix("/etcd/").and_then(|body| body.split_once('/')) {
         return if row == "Max" { keys::etcd_span(name).end } else { keys::etcd(name, &[unescape(row).as_slice()]) };
     }
+    if text == keys::USER.to_string() {
+        return keys::USER;
+    }
     if let Some(row) = text.strip_prefix("/sql/catalog/") {
         return Key::new([keys::SQL_CATALOG.as_bytes(), &unescape(row)].concat());
     }

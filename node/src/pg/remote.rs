@@ -52,13 +52,17 @@ pub(super) fn connect(engine: &Engine, peers: &Arc<Peers>) {
 pub(crate) async fn own_activity(engine: &Engine, peers: &Peers, query: ActivityQuery) -> ClusterActivity {
     let (engine, (node, name)) = (engine.clone(), peers.process());
     let stalled = format!("{name}: its store did not report the lock waits within {STORE_TIMEOUT:?}");
+    let too_many = format!("{name}: it has too many lock waits to list all");
     let waits = async {
         let Some(store) = peers.store().filter(|_| query.sessions) else { return Some(Vec::new()) };
         tokio::time::timeout(STORE_TIMEOUT, store.lock_waits(SHARD_WAITS_MAX)).await.ok().flatten()
     };
     let (mut report, waits) = join(off_runtime(move || engine.report_activity(query, node, &name)), waits).await;
     match waits {
-        Some(waits) => report.waits = waits,
+        Some(waits) => {
+            report.missing.extend((waits.len() >= SHARD_WAITS_MAX).then_some(too_many));
+            report.waits = waits;
+        }
         None => report.missing.push(stalled),
     }
     report

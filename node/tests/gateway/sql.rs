@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use flotilla_node::config::GatewayConfig;
 use flotilla_system::jobs::RunnerConfig;
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, keys};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -200,7 +200,8 @@ async fn lock_waits_are_seen_everywhere(certs: &Certs, admin: &flotilla_client::
         let session = blocker.session.as_ref().unwrap();
         assert_eq!((&*blocker.user, session.pid, &*session.application), ("ann", holder.process_id, "web"));
         assert!(blocker.process.starts_with("gateway ") && session.statement.ends_with("FOR UPDATE"), "{blocker:?}");
-        let described = admin.describe_keys(&[Key::new(wait.key.clone())], &[KeySpan::ALL]).await.unwrap();
+        let tables = KeySpan { start: keys::SQL_TABLES, end: keys::USER };
+        let described = admin.describe_keys(&[Key::new(wait.key.clone())], &[tables]).await.unwrap();
         assert_eq!(described.keys, ["/sql/flotilla.public.t@t_pkey/7"]);
         assert_eq!(described.spans[0].objects, ["flotilla.public.t"]);
         holder.run("ROLLBACK").await;

@@ -130,7 +130,11 @@ impl Planner<'_> {
 
     fn next_voters(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
         if voters.len() > self.rules.voters() {
-            return Ok(self.shrink(voters));
+            let next = self.shrink(voters);
+            // A store that is down may return, and be the only one in its failure domain.
+            let may_return = |store: &StoreId| !self.view.is_live(*store) && !self.store(*store).is_leaving();
+            let must_wait = !self.meets_goal(&next) && voters.iter().any(may_return);
+            return if must_wait { Err(Obstacle::VoterUnreachable) } else { Ok(next) };
         }
         let mut leaving: StoreList = voters.iter().copied().filter(|store| self.store(*store).is_leaving()).collect();
         leaving.sort_by_key(|store| self.view.is_live(*store));
@@ -148,6 +152,11 @@ impl Planner<'_> {
             Some(obstacle) if !leaving.is_empty() => Err(obstacle),
             _ => self.improve(voters),
         }
+    }
+
+    /// Returns whether a quorum of `voters` survives the failure that the policy names, if it names one.
+    fn meets_goal(&self, voters: &[StoreId]) -> bool {
+        largest_survivable(&self.view.locate(voters)) >= self.rules.policy.survive
     }
 
     /// Removes all surplus voters at once, so that their number is never even in between.
@@ -181,9 +190,11 @@ impl Planner<'_> {
             next.push(store);
             if next.len() == self.rules.voters() || next.len() % 2 == 1 {
                 // While the stores that more voters need are down, fewer voters may meet the goal better.
-                let goal = self.rules.policy.survive;
-                let meets_goal = |voters: &[StoreId]| largest_survivable(&self.view.locate(voters)) >= goal;
-                return if meets_goal(voters) && !meets_goal(&next) { Err(Obstacle::WouldWeaken) } else { Ok(next) };
+                return if self.meets_goal(voters) && !self.meets_goal(&next) {
+                    Err(Obstacle::WouldWeaken)
+                } else {
+                    Ok(next)
+                };
             }
         }
     }

@@ -204,7 +204,16 @@ fn a_home_that_survives_a_region_has_five_voters_only_if_no_region_holds_three()
     assert_voters(&mut scenario, "aabbc");
     scenario.set_up(&more_in_a, true);
     assert_eq!(check_decommission(scenario.cluster.config(), &[second_in_b]), Ok(()));
+    // While the only node of a region is down, three live voters would be in two regions.
+    let only_in_c = scenario.stores_in("region=c");
+    assert_voters(&mut scenario, "aabbc");
+    scenario.set_up(&only_in_c, false);
+    scenario.run(minutes(1));
     scenario.set_membership(second_in_b, DECOMMISSIONING);
+    scenario.cluster.configure(|config| config.derived = stored.sized_for(&config.members));
+    scenario.run(minutes(2));
+    scenario.ranges().for_each(|range| assert!(regions(&scenario, range.voters()).ends_with('c')));
+    scenario.set_up(&only_in_c, true);
     assert_voters(&mut scenario, "abc");
 }
 

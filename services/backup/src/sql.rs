@@ -52,7 +52,7 @@ pub struct SqlPlan {
     pub span: Option<KeySpan>,
     /// One rewrite for each index and sequence. Both `from` and `to` are in ascending order.
     pub storage: Vec<PrefixRewrite>,
-    /// One rewrite for each table, which moves its placement policy.
+    /// One rewrite for each table and owned sequence, which moves its placement policy.
     pub tables: Vec<PrefixRewrite>,
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_security::password::{Password, Verifier};
 use flotilla_sql_exec::catalog::{Author, describe_role_dependents, role_dependents};
@@ -300,7 +301,8 @@ fn attribute_change(editor: &Editor<'_>, name: &str, option: &DefElem, is_admin:
         "isreplication" => return Err(SqlError::unsupported("the role attribute REPLICATION")),
         other => return Err(SqlError::unsupported(format_args!("the role attribute {}", other.to_uppercase()))),
     };
-    Ok(Some(Change::SetAttribute { name: name.to_owned(), attribute }))
+    let now = UNIX_EPOCH + Duration::from_nanos(editor.txn().router().clock().physical().wall);
+    Ok(Some(Change::SetAttribute { name: name.to_owned(), attribute, now }))
 }
 
 /// Returns `None` for `PASSWORD NULL` and for an empty password.

@@ -63,7 +63,7 @@ impl IdMap {
     /// Returns where the data of `descriptors` goes. They must still have their old ids.
     pub(super) fn plan(&self, descriptors: &[Descriptor]) -> SqlPlan {
         let storage: BTreeSet<_> = descriptors.iter().flat_map(Descriptor::storage).collect();
-        let tables = descriptors.iter().filter(|descriptor| matches!(descriptor, Descriptor::Table(_)));
+        let tables = descriptors.iter().filter(|descriptor| descriptor.may_have_policy());
         let new_span = |relation: Oid| data_span(&[self.get(relation.0)]);
         let bounds = storage.first().zip(storage.last());
         SqlPlan {

@@ -234,7 +234,11 @@ impl Executor<'_, '_> {
         if !statement.writes {
             return Ok(());
         }
-        self.request.log.class = StatementClass::Write;
+        if !matches!(statement.command, Command::Select)
+            || statement.accesses.iter().any(|it| matches!(it.privilege, Privilege::Insert | Privilege::Delete))
+        {
+            self.request.log.class = StatementClass::Write;
+        }
         let written = statement.accesses.iter().filter(|access| access.privilege != Privilege::Select);
         match written.map(|access| access.relation.is_temporary()).min() {
             Some(true) => self.begin_writing_temporary(context).await,

@@ -81,8 +81,8 @@ def lock_wait_across_processes(cluster, new_tab):
         with new_tab(cluster.nodes[1]) as tab:
             tab.log_in("alice")
             tab.open("transactions")
-            blocker = f"pid {holder.info.backend_pid} on gateway"
-            tab.shows(blocker, "alice", "FOR UPDATE", "accounts@accounts_pkey/1", within="tr:has-text('blocking 1')")
+            blocker = f"pid {holder.info.backend_pid}, alice"
+            tab.shows(blocker, "on gateway", "FOR UPDATE", "accounts@accounts_pkey/1", within="tr:has-text('blocking 1')")
             tab.shows("on node 4", update, within="tr:has-text('waiting'):has-text('priority')")
             tab.screenshot("transactions")
             tab.open("statements")
@@ -205,7 +205,7 @@ def lost_quorum(cluster, new_tab):
         "hot": ["last known", "/sql/"],
         "placement": ["last known", DATACENTERS[0]],
         "whatif": ["Cannot make a prediction"],
-        "transactions": ["incomplete", "node 2"],
+        "transactions": ["incomplete", "Node 2"],
         "statements": ["incomplete", "accounts"],
         "jobs": ["last known", "accounts_by_balance"],
         "events": ["last known", "range."],

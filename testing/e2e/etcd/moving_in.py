@@ -19,7 +19,7 @@ import time
 
 import grpc
 
-from cluster import BINARY, THREE_DATACENTERS, in_background, require, reserve_address, run_script
+from cluster import BINARY, THREE_DATACENTERS, flotilla, in_background, require, reserve_address, run_script
 from harness import DEFAULT, EtcdCluster, RealEtcd, etcdctl_command, report, say
 
 MIB = 1 << 20
@@ -269,8 +269,12 @@ class Scenario:
                     source.kv.Put(key=b"/later", value=b"1")
                     relay.release()
                     self.expect(exporter, 2, "the source has changed")
-                self.run(2, "the target already has", *arguments, "--to", etcd.url)
+                rejected = flotilla("etcd", *arguments, "--to", etcd.url, check=False)
+                require("the target already has" in rejected.stderr, f"without --host: {rejected.stderr}")
                 target.kv.DeleteRange(TIMEOUT_SECONDS, key=b"\0", range_end=b"\0")
+                # A lease of the target has the id of one of the source, but another TTL.
+                source.lease.LeaseGrant(ID=SHORT_LEASE + 1, TTL=3000)
+                target.lease.LeaseGrant(ID=SHORT_LEASE + 1, TTL=1000)
                 expected = without_revisions(source)
                 slow = Relay(node.etcd[COPY], 300_000)
                 arguments[2] = slow.url.replace("http:", "https:")

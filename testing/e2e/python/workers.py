@@ -83,3 +83,15 @@ for preload in ((), ("--preload",)):
 celery("prefork", "--max-tasks-per-child=10")
 celery("threads")
 celery("gevent")
+
+PATCH = "import gevent.monkey; gevent.monkey.patch_all({})"
+REQUEST = "import support; support.connect().get('absent')"
+OTHER_LOOP = "import asyncio; other = gevent.spawn(lambda: asyncio.run(asyncio.sleep(1))); gevent.sleep(0.1)"
+for name, steps, error in (
+    ("gevent-without-threads", [PATCH.format("thread=False"), REQUEST], "without thread=False"),
+    ("gevent-too-late", [REQUEST, PATCH.format(""), REQUEST], "before that"),
+    ("gevent-beside-asyncio", [PATCH.format(""), OTHER_LOOP, REQUEST, "other.get()"], ""),
+):
+    done = subprocess.run([sys.executable, "-c", "\n".join(steps)], capture_output=True, text=True, timeout=TIMEOUT)
+    assert done.returncode == bool(error) and error in done.stderr, f"{name}: {done.stderr}"
+    print(name)

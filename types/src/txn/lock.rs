@@ -105,7 +105,8 @@ pub struct LockWait {
     pub waiter: TxnId,
     /// The transaction that holds the lock.
     pub holder: TxnId,
-    /// The locked key, or the first one if the request waits for several locks of `holder` in one range.
+    /// The locked key, or the first one if the request waits for several locks of `holder` in one range. It is
+    /// [abbreviated](Key::abbreviated).
     pub key: Key,
     /// For how long the waiter has waited for the present holders of the key.
     pub time: Duration,

@@ -28,7 +28,7 @@ const BATCH_KEYS_MAX: usize = 128;
 const REQUESTS_IN_FLIGHT: usize = 16;
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) async fn run(args: &EtcdExportArgs, timeout: Duration, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+pub(crate) async fn run(args: &EtcdExportArgs, timeout: Duration, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let source = Source(Connection::new(&args.from.access(), timeout)?);
     let target = Source(Connection::new(&args.to.access(), timeout)?);
     let (snapshot, before) = (source.snapshot().await?, target.snapshot().await?);
@@ -97,9 +97,15 @@ async fn copy(source: &Source, snapshot: &Snapshot, target: &Source, bar: &Progr
 
 async fn grant(target: &Connection, &v1::EtcdLease { id, ttl_seconds }: &v1::EtcdLease) -> Result<(), CallError> {
     let options = || Some(LeaseGrantOptions::new().with_id(id));
-    match target.call(|mut client| async move { client.lease_grant(ttl_seconds, options()).await }).await {
-        // An earlier attempt or export has granted the lease.
-        Err(error) if error.code == Code::FailedPrecondition => keep_alive(target, id).await,
+    let grant = || target.call(|mut client| async move { client.lease_grant(ttl_seconds, options()).await });
+    match grant().await {
+        // The lease exists, possibly with another TTL. It has no keys, because the target has none yet.
+        Err(error) if error.code == Code::FailedPrecondition => {
+            match target.call(|mut client| async move { client.lease_revoke(id).await }).await {
+                Err(error) if error.code != Code::NotFound => Err(error),
+                _ => grant().await.map(drop),
+            }
+        }
         result => result.map(drop),
     }
 }

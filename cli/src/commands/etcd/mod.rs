@@ -1,7 +1,7 @@
 //! `flotilla etcd`: lists, drops, imports and exports the keyspaces of the etcd API.
 
 mod connection;
-mod export;
+pub(super) mod export;
 mod import;
 mod source;
 

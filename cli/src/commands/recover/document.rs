@@ -177,13 +177,13 @@ fn contents_of(span: &KeySpan, contents: &Contents) -> Vec<String> {
             let more = total.checked_sub(objects.len() as u64).filter(|more| *more > 0);
             objects.iter().cloned().chain(more.map(|more| format!("{more} more"))).collect()
         }
-        _ => vec!["no known SQL table".to_owned()],
+        _ => vec!["SQL tables whose names are unknown (if any)".to_owned()],
     };
     let parts = [
         (keys::SYSTEM, vec!["system records".to_owned()]),
         (keys::SQL, vec!["SQL catalog".to_owned()]),
         (keys::SQL_TABLES, tables),
-        (keys::COORDINATION, vec!["locks, queues and topics".to_owned()]),
+        (keys::COORDINATION, vec!["locks and queues".to_owned()]),
         (keys::ETCD, vec![etcd.map_or_else(|| "etcd keyspaces".to_owned(), |name| format!("etcd:{name}"))]),
         (keys::USER, vec!["application keys".to_owned()]),
     ];

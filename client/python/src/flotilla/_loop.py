@@ -22,6 +22,9 @@ _PAUSE_TIMEOUT = 1.0
 _starting = threading.Lock()
 _loop: asyncio.AbstractEventLoop | None = None
 _thread: threading.Thread | None = None
+_is_greenlet = False
+# The loop that another greenlet was running when it switched to ours.
+_other_loop: asyncio.AbstractEventLoop | None = None
 # Each of these ends the pause for one fork.
 _resumptions: list[threading.Event] = []
 
@@ -32,12 +35,21 @@ def _hidden_loop() -> Iterator[None]:
 
     All greenlets of a thread see the same running loop, and Django refuses to use its database where it finds one.
     """
+    global _other_loop
     loop = asyncio.get_running_loop()
-    asyncio._set_running_loop(None)
+    asyncio._set_running_loop(_other_loop)
     try:
         yield
     finally:
+        _other_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(loop)
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    global _other_loop
+    _other_loop = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    loop.run_forever()
 
 
 def _new_event_loop() -> asyncio.AbstractEventLoop:
@@ -54,15 +66,18 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def _event_loop() -> asyncio.AbstractEventLoop:
-    global _loop, _thread
+    global _is_greenlet, _loop, _thread
     check_usable()
     if _loop:
+        if uses_gevent() != _is_greenlet:
+            raise RuntimeError("gevent has patched the process after its first request: call patch_all() before that")
         return _loop
     with _starting:
         if _loop:
             return _loop
+        _is_greenlet = uses_gevent()
         loop = _loop = _new_event_loop()
-        thread = _thread = threading.Thread(target=loop.run_forever, name="flotilla", daemon=True)
+        thread = _thread = threading.Thread(target=_run, args=[loop], name="flotilla", daemon=True)
     # This switches greenlets, and the lock may be older than gevent's patches. It would then block all of them.
     thread.start()
     return loop

@@ -27,7 +27,7 @@ pub enum TxnOwner {
     Job(u64),
 }
 
-/// An open transaction, as seen by its gateway.
+/// An open transaction, as seen by its gateway. Its keys are [abbreviated](Key::abbreviated).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenTxn {
     /// The transaction id.
@@ -103,9 +103,10 @@ impl Registry {
         let open = all.into_iter().map(|(id, Listed { began, isolation, priority, account, owner, heartbeat })| {
             let (locks, first_locks) = {
                 let locks = heartbeat.locks();
-                (locks.count(), locks.keys().iter().take(LOCKS_LISTED).cloned().collect())
+                (locks.count(), locks.keys().iter().take(LOCKS_LISTED).map(Key::abbreviated).collect())
             };
-            let (age, anchor, aborted) = (now.since(began), heartbeat.anchor(), heartbeat.is_aborted());
+            let (age, anchor, aborted) =
+                (now.since(began), heartbeat.anchor().as_ref().map(Key::abbreviated), heartbeat.is_aborted());
             OpenTxn { id, age, isolation, priority, anchor, locks, first_locks, aborted, account, owner }
         });
         open.collect()

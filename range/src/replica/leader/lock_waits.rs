@@ -121,6 +121,9 @@ struct KeyQueue {
     holders_since: Duration,
     /// When it last changed to one without any of the earlier holders. No current holder is older.
     all_replaced_at: Duration,
+    /// A holder that is older than this queue, and since when a request has waited for it. The queue is empty between
+    /// the attempts of its only waiter.
+    earlier_holder: Option<(TxnId, Duration)>,
     /// The waiters that may hold other locks and have pushed the current holders, so that their pauses have grown.
     backed_off: BTreeSet<Arrival>,
 }
@@ -308,6 +311,9 @@ impl LockWaits {
             && saved.saved_at + POSITION_TTL > mono
         {
             pending.lock_wait.arrival = saved.arrival;
+            let earlier = saved.listed.map(|wait| (wait.holder, saved.saved_at.saturating_sub(wait.time)));
+            let known = &mut self.queues.entry(key.clone()).or_default().earlier_holder;
+            *known = known.filter(|known| earlier.is_none_or(|it| known.0 == it.0 && known.1 < it.1)).or(earlier);
         }
         let arrival = self.assign_arrival(pending, mono);
         let queue = self.queues.entry(key.clone()).or_default();
@@ -488,11 +494,15 @@ impl LockWaits {
             }
             if waits.iter().all(|wait| wait.holder != txn.id) {
                 let queue = self.queues.get(key).filter(|_| pending.lock_wait.queue.as_ref() == Some(key));
-                let began = queue.map(|queue| queue.all_replaced_at.max(Duration::from_nanos(arrival)));
+                let held_since = |queue: &KeyQueue| match queue.earlier_holder {
+                    Some((holder, since)) if holder == txn.id => since,
+                    _ => queue.all_replaced_at,
+                };
+                let began = queue.map(|queue| held_since(queue).max(Duration::from_nanos(arrival)));
                 let time = mono.saturating_sub(began.unwrap_or(pending.lock_wait.since));
                 let is_row_lock = queue.is_some() && header.locking.condition == LockIf::Present;
                 let row_lock = op.strength_on(key).filter(|_| is_row_lock);
-                waits.push(LockWait { waiter: header.meta.id, holder: txn.id, key: key.clone(), time, row_lock });
+                waits.push(LockWait { waiter: header.meta.id, holder: txn.id, key: key.abbreviated(), time, row_lock });
             }
         }
         waits

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use flotilla_security::password::{Password, Verifier};
 use flotilla_security::token::{Claims, Token, TokenError};
@@ -144,8 +144,7 @@ impl Catalog {
     /// Returns whether `now` is after the [`Role::valid_until`] of `user`. Each login with a password must check this.
     #[must_use]
     pub fn has_expired_password(&self, user: &str, now: SystemTime) -> bool {
-        let micros = i64::try_from(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(i64::MAX);
-        self.roles().get(user).and_then(|role| role.valid_until).is_some_and(|until| until < micros)
+        self.roles().get(user).is_some_and(|role| role.has_expired(now))
     }
 
     /// Returns the SCRAM verifier of `user` and the generation of the password, or `None` if there is no password.
@@ -160,10 +159,6 @@ impl Catalog {
     /// See [`TokenError`]. `Invalid` and `Revoked` can also mean that the token is more recent than this catalog.
     pub fn verify_token(&self, token: &str, now: SystemTime) -> Result<Claims, TokenError> {
         let claims = self.record.tokens.verify(token, now)?;
-        // `VALID UNTIL` may have been set since the login.
-        if self.has_expired_password(&claims.user, now) {
-            return Err(TokenError::Expired);
-        }
         self.check_claims(&claims, now)?;
         Ok(claims)
     }
@@ -172,8 +167,11 @@ impl Catalog {
     ///
     /// # Errors
     /// Returns `Revoked` if the user was dropped, the password was changed, the token was logged out, or its key was
-    /// replaced and the grace period has ended before `now`.
+    /// replaced and the grace period has ended before `now`. Returns `Expired` after the user's `VALID UNTIL`.
     pub fn check_claims(&self, claims: &Claims, now: SystemTime) -> Result<(), TokenError> {
+        if self.has_expired_password(&claims.user, now) {
+            return Err(TokenError::Expired);
+        }
         let current = self.password(&claims.user).is_some_and(|stored| stored.generation == claims.generation);
         if current { self.record.tokens.check(claims, now) } else { Err(TokenError::Revoked) }
     }

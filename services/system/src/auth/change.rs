@@ -110,6 +110,8 @@ pub enum Change {
         name: String,
         /// The attribute with its new value.
         attribute: Attribute,
+        /// The current time.
+        now: SystemTime,
     },
     /// Adds a member to a role or a user.
     GrantRole(Membership),
@@ -169,7 +171,7 @@ impl fmt::Display for Change {
             }
             Self::Drop { name, .. } => write!(f, "name={name}"),
             Self::SetPassword { user, password } => write!(f, "name={user} remove={}", password.is_none()),
-            Self::SetAttribute { name, attribute } => write!(f, "name={name} {attribute}"),
+            Self::SetAttribute { name, attribute, .. } => write!(f, "name={name} {attribute}"),
             Self::GrantRole(Membership { role, member }) | Self::RevokeRole(Membership { role, member }) => {
                 write!(f, "role={role} member={member} granted={}", matches!(self, Self::GrantRole(_)))
             }
@@ -271,7 +273,7 @@ impl Record {
             Change::Drop { name, if_exists: true, .. } if !self.roles.contains_key(name) => None,
             Change::Drop { name, login, .. } => Some(self.drop_role(name, *login)?),
             Change::SetPassword { user, password } => self.set_password(user, password.as_ref())?,
-            Change::SetAttribute { name, attribute } => self.set_attribute(name, *attribute)?,
+            Change::SetAttribute { name, attribute, now } => self.set_attribute(name, *attribute, *now)?,
             Change::GrantRole(Membership { role, member }) => self.grant_role(role, member)?,
             Change::RevokeRole(Membership { role, member }) => self.revoke_role(role, member)?,
             Change::SetAdminOption(Membership { role, member }, value) => {
@@ -356,10 +358,21 @@ impl Record {
         Ok(Some(Event::new("user.password_changed", format!("the password of {user} was {verb}"))))
     }
 
-    fn set_attribute(&mut self, name: &str, attribute: Attribute) -> Result<Option<Event>, SystemError> {
+    fn set_attribute(
+        &mut self,
+        name: &str,
+        attribute: Attribute,
+        now: SystemTime,
+    ) -> Result<Option<Event>, SystemError> {
         let mut role = self.existing(name, false)?.clone();
+        let is_disabled = |role: &Role| !role.login || role.has_expired(now);
+        let was_disabled = is_disabled(&role);
         if !attribute.store(&mut role) {
             return Ok(None);
+        }
+        // The tokens that have ended must not become valid again.
+        if was_disabled && !is_disabled(&role) {
+            role.password.iter_mut().for_each(|password| password.generation = self.version + 1);
         }
         *self.editable(name)? = role;
         Ok(Some(Event::new("role.altered", format!("{name} now has {attribute}"))))

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::mem::replace;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use flotilla_security::password::Verifier;
 use flotilla_types::{Key, KeySpan, Timestamp};
@@ -86,6 +87,14 @@ pub struct Role {
     /// The keys on which `write` was granted directly.
     pub write: SpanSet,
     pub(super) password: Option<StoredPassword>,
+}
+
+impl Role {
+    /// Returns whether `now` is after [`Self::valid_until`].
+    pub(super) fn has_expired(&self, now: SystemTime) -> bool {
+        let micros = i64::try_from(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(i64::MAX);
+        self.valid_until.is_some_and(|until| until < micros)
+    }
 }
 
 impl Role {

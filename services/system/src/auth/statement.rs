@@ -115,7 +115,7 @@ impl Statement {
                 check(roles.get(own).is_some_and(|role| role.creates_roles), "create role", name)?;
                 member_of.iter().try_for_each(|role| check(administers(roles, own, role), "grant role", role))
             }
-            Change::SetAttribute { name, attribute: Attribute::CreatesDatabases(true) }
+            Change::SetAttribute { name, attribute: Attribute::CreatesDatabases(true), .. }
                 if !roles.get(own).is_some_and(|role| role.creates_databases) =>
             {
                 check(false, "give the attribute CREATEDB to role", name)

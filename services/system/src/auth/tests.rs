@@ -34,7 +34,7 @@ fn set_password(user: &str, text: &str) -> Change {
 }
 
 fn set_attribute(name: &str, attribute: Attribute) -> Change {
-    Change::SetAttribute { name: name.to_owned(), attribute }
+    Change::SetAttribute { name: name.to_owned(), attribute, now: SystemTime::now() }
 }
 
 fn grant(name: &str, access: Access, span: KeySpan) -> Grant {
@@ -277,6 +277,11 @@ fn long_lived_tokens_end_like_others() {
     record.roles.get_mut("ann").unwrap().valid_until = Some(1_000_000);
     let result = apply(&mut record, &[]).verify_token(later.expose(), now + Duration::from_secs(2));
     assert_eq!(result, Err(TokenError::Expired));
+    let renewed = apply(&mut record, &[set_attribute("ann", Attribute::ValidUntil(None))]);
+    assert_eq!(renewed.verify_token(later.expose(), now), Err(TokenError::Revoked));
+    let last = log_in(&renewed, TOKEN_LIFETIME);
+    let enabled = apply(&mut record, &[false, true].map(|value| set_attribute("ann", Attribute::Login(value))));
+    assert_eq!(enabled.verify_token(last.expose(), now), Err(TokenError::Revoked));
 }
 
 #[test]

@@ -190,9 +190,15 @@ pub async fn copy_placement(
         return Ok(());
     }
     records::transact(router, deadline, |txn| async move {
-        let Some(after) = changed(&txn.get_for_update(&key()).await?.unwrap_or_default()) else { return Ok(()) };
-        if records::encode(&after)?.len() > RECORD_BYTES_MAX {
-            return Err(SystemError::Invalid(format!("all policies together would exceed {RECORD_BYTES_MAX} bytes")));
+        let before: PolicySet = txn.get_for_update(&key()).await?.unwrap_or_default();
+        let Some(after) = changed(&before) else { return Ok(()) };
+        // The owner of a table can add sequences at will, and must leave space for the administrator's policies.
+        let bytes_max =
+            if after.spans().len() > before.spans().len() { RECORD_BYTES_MAX / 4 * 3 } else { RECORD_BYTES_MAX };
+        if records::encode(&after)?.len() > bytes_max {
+            return Err(SystemError::Invalid(format!(
+                "with those of sequences, the policies would exceed {bytes_max} bytes"
+            )));
         }
         txn.put(&key(), &after).await
     })

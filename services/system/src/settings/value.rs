@@ -74,7 +74,7 @@ impl Value for ByteSize {
     /// Uses the largest unit that divides the size. `ByteSize`'s own format rounds.
     fn format(&self) -> String {
         let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1_000_000_000, "GB"), (1_000_000, "MB"), (1 << 10, "KiB")];
-        in_largest_unit(self.as_u64(), &units, "B")
+        in_largest_unit(self.as_u64(), if self.as_u64() == 0 { &[] } else { &units }, "B")
     }
 }
 

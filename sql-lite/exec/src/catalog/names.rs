@@ -126,8 +126,8 @@ impl KeyNames {
     /// Returns the names of the tables and sequences that have keys in `span`. If that has only some of the indexes of
     /// a table, returns theirs.
     pub fn contents(&self, span: &KeySpan) -> impl Iterator<Item = String> {
-        let first = relation_of(&span.start).or((span.start < flotilla_types::keys::SQL_TABLES).then_some(Oid::NONE));
-        let candidates = first.into_iter().flat_map(|first| self.0.descriptors_in(first..Oid(u32::MAX)));
+        // A bound need not be a complete id.
+        let candidates = self.0.descriptors_in(relation_of(&span.start).unwrap_or(Oid::NONE)..Oid(u32::MAX));
         candidates.take_while(|it| relation_span(it.header().id).start < span.end).flat_map(move |descriptor| {
             let id = descriptor.header().id;
             let (name, overlaps) =

@@ -30,7 +30,7 @@
 
 use std::time::Duration;
 
-use flotilla_kv::{Backoff, KeyWrite, Router, TxnOptions};
+use flotilla_kv::{Backoff, KeyWrite, Router, TxnOptions, WaitTimes};
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_types::{Purpose, Strength, Timestamp, Wait, nanoseconds};
 use serde::{Deserialize, Serialize};
@@ -159,6 +159,7 @@ pub(super) async fn open_longer(router: &Router, extra: Duration, mut deadline: 
                 return Ok(state.start());
             }
             let wait = state.start().since(now).max(Duration::from_millis(1));
+            let _timer = WaitTimes::count_as_lock_wait(&**router.clock());
             router.clock().sleep(wait).await;
             deadline = deadline.saturating_add(wait);
             continue;

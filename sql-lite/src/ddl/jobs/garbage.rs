@@ -65,9 +65,7 @@ pub(in crate::ddl) async fn delete_on_commit(
     let (snapshot, mut storage, mut tables) = (context.catalog.snapshot(), allocations.clone(), Vec::new());
     for (before, after) in changes {
         storage.extend(before.iter().flat_map(Descriptor::storage));
-        if let (Some(Descriptor::Table(table)), None) = (before, after) {
-            tables.push(table.header.id);
-        }
+        tables.extend(before.iter().filter(|it| after.is_none() && it.may_have_policy()).map(|it| it.header().id));
     }
     storage.retain(|pair| snapshot.get(pair.0).is_none_or(|descriptor| !descriptor.storage().contains(pair)));
     if storage.is_empty() {

@@ -36,7 +36,7 @@ use super::engine::NodeState;
 use super::shared::Shared;
 use super::statistics::StatementTotals;
 
-/// The number of held locks that a process reports. Each session gets an equal share, so none can hide the others.
+/// The number of held locks that a process reports. The sessions that have most lose some first.
 const REPORTED_LOCKS_MAX: usize = 100_000;
 /// The number of entries of `pg_stat_statements` that a process reports.
 const REPORTED_STATEMENTS_MAX: usize = 100;
@@ -160,8 +160,14 @@ impl NodeState {
         let mut report = ClusterActivity::default();
         if query.sessions {
             let sessions = self.sessions();
-            let locks_max = REPORTED_LOCKS_MAX / sessions.len().max(1);
-            report.sessions = sessions.iter().map(|session| session.status(process, locks_max)).collect();
+            let mut counts: Vec<_> = sessions.iter().map(|session| (session.locks.held().len(), session)).collect();
+            counts.sort_by_key(|(count, _)| *count);
+            let mut locks_left = REPORTED_LOCKS_MAX;
+            for (sessions_left, (_, session)) in (1..=counts.len()).rev().zip(counts) {
+                let status = session.status(process, locks_left / sessions_left);
+                locks_left -= status.held.len();
+                report.sessions.push(status);
+            }
             report.sessions.sort_by_key(|session| session.process_id);
             report.owners = self.router.transaction_owners();
         }

@@ -316,6 +316,12 @@ impl Descriptor {
         }
     }
 
+    /// Returns whether this is a table, or a sequence that gets a copy of its table's placement policy.
+    #[must_use]
+    pub fn may_have_policy(&self) -> bool {
+        matches!(self, Self::Table(_)) || matches!(self, Self::Sequence(sequence) if sequence.owned_by.is_some())
+    }
+
     /// Returns the retryable error of a transaction that conflicts with a change to this object.
     pub fn conflict(&self) -> SqlError {
         let object = format!("{} {}", self.kind(), self.header().name);

@@ -129,6 +129,8 @@ fn every_kind_of_wait_names_the_blocking_session() {
             let shown = "SELECT wait_event_type, pg_blocking_pids(pid) FROM pg_stat_activity WHERE pid = 2";
             assert_eq!(sql.run(&monitor, shown), ["Lock {1}"], "{blocked} after {held}");
             assert_eq!(sql.run(&monitor, BLOCKED_BY), ["2 1 idle in transaction"], "{blocked} after {held}");
+            let is_old = "SELECT waitstart < now() - interval '2 s' FROM pg_locks WHERE NOT granted";
+            assert_eq!(sql.run(&monitor, is_old), ["t"], "{blocked} after {held}");
             sql.run(&holder, "ROLLBACK");
             sql.wait(&waiting).unwrap();
         }

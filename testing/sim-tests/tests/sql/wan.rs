@@ -229,6 +229,11 @@ fn three_nodes_survive_a_region_and_an_insert_with_a_serial_key_takes_one_round_
         assert_eq!(count_policies(&mut sql), 3);
         sql.run(&session, "ALTER SEQUENCE t_k_seq OWNED BY NONE");
         assert_eq!(count_policies(&mut sql), 2);
+        sql.run(&session, "CREATE SEQUENCE s OWNED BY t.k");
+        assert_eq!(count_policies(&mut sql), 3);
+        sql.run(&session, "DROP SEQUENCE s");
+        sql.cluster.run_for(Duration::from_secs(60));
+        assert_eq!(count_policies(&mut sql), 2);
         sql.run(&session, "ALTER TABLE t RESET PLACEMENT POLICY");
         assert_eq!(count_policies(&mut sql), 0);
 

@@ -96,5 +96,7 @@ def check_usable() -> None:
             "the fork, close every client that has sent a request and keep none of its exceptions, or use the start "
             "method 'spawn' of multiprocessing"
         )
+    if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("selectors") and not uses_gevent():
+        raise RuntimeError("gRPC needs gevent to patch threads too: call patch_all() without thread=False")
     if (patcher := sys.modules.get("eventlet.patcher")) and patcher.is_monkey_patched("thread"):
         raise RuntimeError("gRPC does not support eventlet: use workers with gevent, threads or processes")

@@ -11,6 +11,8 @@ export const load = () => get("transactions");
 /** Ids begin with a time and end with a counter, so both ends are needed to tell them apart. */
 const shortId = (id) => h("code", { title: id }, `${id.slice(0, 14)}…${id.slice(-4)}`);
 
+const keyLine = (key) => h("p.muted", code(key));
+
 export function render({ open, transactions, missing }) {
   const waits = transactions.flatMap(({ txn, waits_for }) => waits_for.map((wait) => ({ txn, ...wait })));
   const byId = new Map(transactions.map((row) => [row.txn, row]));
@@ -28,9 +30,8 @@ export function render({ open, transactions, missing }) {
       ["State", (row) => transactionState(row, waits)],
       ["Age", (row) => duration(row.age_ms), "number"],
       ["Owner", owner],
-      ["Latest statement", (row) => row.statement && code(row.statement), "text"],
       ["Locks", (row) => number(row.locks), "number"],
-      ["First locked keys", (row) => row.keys.map((key) => h("p", code(key))), "key"],
+      ["Latest statement and first locked keys", (row) => [code(row.statement), row.keys.map(keyLine)], "text"],
     ]),
     open > transactions.length && hint(`Showing the oldest ${transactions.length} of ${number(open)} transactions.`),
   ];
@@ -39,7 +40,7 @@ export function render({ open, transactions, missing }) {
 /** Says who runs a transaction, and where. */
 function owner({ user, application, pid, job, process }) {
   const name = pid ? `pid ${pid}` : job ? `job ${job}` : user ? "API client" : "internal";
-  return [`${name} on ${process}`, h("p.muted", [user, application].filter(Boolean).join(", "))];
+  return [[name, user, application].filter(Boolean).join(", "), h("p.muted", `on ${process}`)];
 }
 
 function transactionState({ txn, aborted, waits_for, state: session }, waits) {
