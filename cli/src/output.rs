@@ -93,9 +93,10 @@ fn ignore_closed_pipe(shown: Result<(), Failure>) -> Result<(), Failure> {
 /// Formats a borderless table with one line per row, without a final newline. Numeric columns are right-aligned.
 pub(crate) fn table_text(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     // Users choose the names of tables and much else. With control characters, they could forge output.
-    let escape = |cell: String| match cell.contains(char::is_control) {
+    let is_control = |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let escape = |cell: String| match cell.contains(is_control) {
         true => {
-            cell.chars().map(|c| if c.is_control() { c.escape_default().collect() } else { String::from(c) }).collect()
+            cell.chars().map(|c| if is_control(c) { c.escape_default().collect() } else { String::from(c) }).collect()
         }
         false => cell,
     };

@@ -154,7 +154,7 @@ def hot_row(site):
     clients = [in_background(update, node) for node in site.nodes[:2] * 4]
     operator, key = Operator(site, site.nodes[2], "A hot row"), r"/sql/flotilla\.public\.counters@counters_pkey/.?visits"
     operator.finds(0, rf"{key}.? held by pid")
-    operator.finds(1, rf"most requests are for the key {key}")
+    operator.finds(1, rf"most requests are for the key {key}.* .*flotilla\.public\.counters")
     stop.set()
     for client in clients:
         client.result(TIMEOUT_SECONDS)

@@ -5,12 +5,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_client::Client;
 use flotilla_client::json::field::{KEY_IDS, KeyFormat};
-use flotilla_types::{Key, Keyspace};
+use flotilla_proto::v1;
+use flotilla_types::{Key, KeySpan, Keyspace, keys};
 
 use crate::output::print_stderr;
 
-/// The number of keys in one request.
+/// The numbers of keys and of spans in one request.
 const KEYS_MAX: usize = 1000;
+const SPANS_MAX: usize = 100;
+const TABLES: KeySpan = KeySpan { start: keys::SQL_TABLES, end: keys::COORDINATION };
+
+/// The SQL objects in some spans.
+pub(crate) type Contents = BTreeMap<KeySpan, v1::SpanContents>;
+
+/// Returns the contents of those `spans` that can have keys of tables, as far as the cluster provides them.
+pub(crate) async fn sql_contents(client: &Client, spans: impl Iterator<Item = KeySpan>) -> Contents {
+    let mut contents = Contents::new();
+    for spans in Vec::from_iter(spans.filter(|span| span.overlaps(&TABLES))).chunks(SPANS_MAX) {
+        let Ok(described) = client.describe_keys(&[], spans).await else { break };
+        contents.extend(spans.iter().cloned().zip(described.spans));
+    }
+    contents
+}
 
 /// Returns the result of `render`, which is called once more beforehand to find the keys that it formats. If the
 /// cluster does not provide the names, the keys have ids.

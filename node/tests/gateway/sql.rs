@@ -201,8 +201,9 @@ async fn lock_waits_are_seen_everywhere(certs: &Certs, admin: &flotilla_client::
         assert_eq!((&*blocker.user, session.pid, &*session.application), ("ann", holder.process_id, "web"));
         assert!(blocker.process.starts_with("gateway ") && session.statement.ends_with("FOR UPDATE"), "{blocker:?}");
         let tables = KeySpan { start: keys::SQL_TABLES, end: keys::USER };
-        let described = admin.describe_keys(&[Key::new(wait.key.clone())], &[tables]).await.unwrap();
-        assert_eq!(described.keys, ["/sql/flotilla.public.t@t_pkey/7"]);
+        let row = Key::new(wait.key.clone());
+        let described = admin.describe_keys(&[row.without_row_values().prefix_end(), row], &[tables]).await.unwrap();
+        assert_eq!(described.keys, ["/sql/flotilla.public.t@t_pkey/Max", "/sql/flotilla.public.t@t_pkey/7"]);
         assert_eq!(described.spans[0].objects, ["flotilla.public.t"]);
         holder.run("ROLLBACK").await;
     };

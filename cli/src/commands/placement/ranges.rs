@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::split_keys::split_keys;
 use crate::args::Alphabet;
-use crate::commands::key_names::with_key_names;
+use crate::commands::key_names::{sql_contents, with_key_names};
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, counted, print_stderr, size};
 use crate::progress;
@@ -21,9 +21,27 @@ pub(crate) async fn hot(client: &Client, limit: u64, output: &mut Output<'_>) ->
         let objects = |key_text: KeyFormat<'_>| Vec::from_iter(ranges.iter().map(|it| json::hot_range(it, key_text)));
         return with_key_names(client, objects).await.iter().try_for_each(|range| output.result(range, String::new));
     }
-    let header = ["range", "start", "end", "leader", "requests/s", "written/s", "size", "split"];
-    let rows = with_key_names(client, |key_text| Vec::from_iter(ranges.iter().map(|it| hot_row(it, key_text)))).await;
+    let mut header = vec!["range", "start", "end", "leader", "requests/s", "written/s", "size", "split"];
+    let mut rows =
+        with_key_names(client, |key_text| Vec::from_iter(ranges.iter().map(|it| hot_row(it, key_text)))).await;
+    // The bounds of a range do not show which small tables it has.
+    let spans = Vec::from_iter(ranges.iter().map(|range| key_span(&range.span.clone().unwrap_or_default())));
+    let contents = sql_contents(client, spans.iter().cloned()).await;
+    if contents.values().any(|it| it.total > 0) {
+        header.push("tables");
+        rows.iter_mut().zip(&spans).for_each(|(row, span)| row.push(first_tables(contents.get(span))));
+    }
     output.list(&header, &rows, Vec::clone)
+}
+
+fn first_tables(contents: Option<&v1::SpanContents>) -> String {
+    match contents.filter(|it| it.total > 0) {
+        Some(v1::SpanContents { objects, total }) if objects.len() > 4 => {
+            format!("{} and {} more", objects[..3].join(","), total - 3)
+        }
+        Some(contents) => contents.objects.join(","),
+        None => "-".to_owned(),
+    }
 }
 
 fn hot_row(range: &v1::HotRange, key_text: KeyFormat<'_>) -> Vec<String> {

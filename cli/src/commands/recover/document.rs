@@ -3,7 +3,6 @@
 //! The cluster acts only on the field `encoded`. A checksum covers all fields, so that an edit of the others is
 //! rejected and not silently ignored.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -18,14 +17,12 @@ use serde_json::{Value, json};
 
 use crate::args::Encoding;
 use crate::commands::cluster::cell;
-use crate::commands::key_names::with_key_names;
+use crate::commands::key_names::{Contents, sql_contents, with_key_names};
 use crate::failure::Failure;
 use crate::output::{counted, table_text};
 
 /// Maximum number of rows in each table of the summary.
 const ROWS_MAX: usize = 50;
-const SPANS_PER_REQUEST: usize = 100;
-const TABLES: KeySpan = KeySpan { start: keys::SQL_TABLES, end: keys::COORDINATION };
 
 /// What the loss of writes means in each keyspace that applications do not write directly.
 const CONSEQUENCES: [(KeySpan, &str); 4] = [
@@ -52,7 +49,7 @@ pub(super) struct PlanDocument(Value);
 impl PlanDocument {
     /// Describes `plan`, with the names of the affected SQL objects as far as the cluster still knows them.
     pub(super) async fn new(client: &Client, plan: &v1::RecoveryPlan) -> Self {
-        let contents = sql_contents(client, &plan.ranges).await;
+        let contents = sql_contents(client, plan.ranges.iter().map(|range| key_span(range.span.as_ref()))).await;
         let mut document = with_key_names(client, |key_text| Self::render(plan, &contents, key_text)).await;
         document["checksum"] = checksum(&document).into();
         Self(document)
@@ -154,19 +151,6 @@ fn span_object(span: Option<&v1::KeySpan>, key_text: KeyFormat<'_>) -> Value {
 
 fn is_addressing(range: &v1::RecoveredRange) -> bool {
     key_span(range.span.as_ref()).end <= keys::SYSTEM
-}
-
-/// The SQL objects in each span that has keys of tables.
-type Contents = BTreeMap<KeySpan, v1::SpanContents>;
-
-async fn sql_contents(client: &Client, ranges: &[v1::RecoveredRange]) -> Contents {
-    let spans = ranges.iter().map(|range| key_span(range.span.as_ref()));
-    let mut contents = Contents::new();
-    for spans in Vec::from_iter(spans.filter(|span| span.overlaps(&TABLES))).chunks(SPANS_PER_REQUEST) {
-        let Ok(described) = client.describe_keys(&[], spans).await else { break };
-        contents.extend(spans.iter().cloned().zip(described.spans));
-    }
-    contents
 }
 
 /// Lists what `span` holds: its keyspaces, and the names of its SQL objects.

@@ -71,7 +71,11 @@ impl KeyNames {
         if let Some(object) = locks::object_of_key(key) {
             return Some(format!("{}/lock", self.name(object)?));
         }
-        let (id, name) = relation_of(key).and_then(|id| Some((id, self.name(id)?)))?;
+        let id = relation_of(key)?;
+        let Some(name) = self.name(id) else {
+            let previous = Oid(id.0.checked_sub(1)?);
+            return Some(format!("{}/Max", self.name(previous).filter(|_| relation_span(previous).end == *key)?));
+        };
         let Some((_, storage)) = storage_of(key) else { return Some(name) };
         Some(match (self.0.get(id)?, self.index_of(key)) {
             (_, Some((table, index))) => {
@@ -85,8 +89,16 @@ impl KeyNames {
                 None => name,
             },
             (Descriptor::Sequence(_), _) => name,
-            // The storage of a dropped index, or a bound between two indexes.
-            _ => format!("{name}@{}", storage.0),
+            _ => {
+                let mut indexes = self.0.table(id).into_iter().flat_map(|table| &table.indexes);
+                let rest = key.as_bytes().strip_prefix(storage_span(id, storage).start.as_bytes()).unwrap_or_default();
+                match indexes.find(|index| storage_span(id, index.storage).end == *key) {
+                    Some(index) => format!("{}/Max", index_name(&name, index)),
+                    // The storage of a dropped index, or the markers of rows that move between regions.
+                    None if rest.is_empty() => format!("{name}@{}", storage.0),
+                    None => format!("{name}@{}/{}", storage.0, rest.escape_ascii()),
+                }
+            }
         })
     }
 

@@ -37,7 +37,7 @@ struct Wait {
     /// A `timestamptz`.
     since: i64,
     key: Key,
-    /// Never empty.
+    /// Empty if the holder has just ended.
     holders: Vec<Holder>,
     /// For the lock on a row: the positions of its queue in [`WaitGraph::queues`], and of the session in that queue.
     position: Option<(usize, usize)>,
@@ -81,8 +81,10 @@ impl WaitGraph {
                 continue;
             };
             let holder = match sessions.get(holder) {
-                Some(session) if session.process_id != waiter => Holder::Session(session.process_id),
-                None if *time >= UNKNOWN_HOLDER_TIME_MIN => Holder::Other(*holder),
+                Some(session) if session.process_id != waiter => Some(Holder::Session(session.process_id)),
+                None if *time >= UNKNOWN_HOLDER_TIME_MIN => Some(Holder::Other(*holder)),
+                // The sessions in the queue of a row still wait for those before them.
+                _ if row_lock.is_some() => None,
                 _ => continue,
             };
             let wait = graph.waits.entry(waiter).or_insert_with(|| {
@@ -96,10 +98,8 @@ impl WaitGraph {
                 });
                 Wait { since: now - time.as_micros() as i64, key: key.clone(), holders: Vec::new(), position }
             });
-            if !wait.holders.contains(&holder) {
-                wait.holders.push(holder);
-            }
-            graph.holders.insert(holder);
+            wait.holders.extend(holder.filter(|holder| !wait.holders.contains(holder)));
+            graph.holders.extend(holder);
         }
         graph
     }
@@ -246,9 +246,9 @@ impl Collection {
         if let Some(lock) = session.awaited {
             return Some((LockedObject::of(lock.target, session.database, snapshot), lock.mode));
         }
-        let holder = *self.graph.waits.get(&session.process_id)?.holders.first()?;
+        let holder = self.graph.waits.get(&session.process_id)?.holders.first();
         let tuple = self.graph.ahead_of(session.process_id).next().and_then(|_| self.tuple_lock(session));
-        tuple.or(Some((LockedObject::transaction(self.xid(holder)), LockMode::Share)))
+        tuple.or_else(|| Some((LockedObject::transaction(self.xid(*holder?)), LockMode::Share)))
     }
 
     /// Returns the rows for `SessionTable::Locks`.
@@ -258,7 +258,7 @@ impl Collection {
             let awaited = self.awaited(session, snapshot);
             let held = session.held.iter().map(|it| (LockedObject::of(it.target, session.database, snapshot), it.mode));
             let own = self.has_xid(session).then(|| (LockedObject::transaction(session.xid()), LockMode::Exclusive));
-            let tuple = self.tuple_lock(session).filter(|_| awaited.is_some_and(|(it, _)| it.transaction.is_some()));
+            let tuple = self.tuple_lock(session).filter(|_| awaited.is_none_or(|(it, _)| it.transaction.is_some()));
             rows.extend(held.chain(own).chain(tuple).map(|(object, mode)| object.row(Some(session), mode, None)));
             rows.extend(awaited.map(|(object, mode)| object.row(Some(session), mode, self.wait_start(session))));
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::harness::{Connection, SqlCluster, with_stack};
+use super::harness::{Connection, Recorder, SqlCluster, with_stack};
 
 const WAITS: &str = "SELECT locktype, mode, wait_event, pg_blocking_pids(pid) FROM pg_locks JOIN pg_stat_activity
     USING (pid) WHERE NOT granted AND waitstart IS NOT NULL ORDER BY pid";
@@ -138,6 +138,22 @@ fn every_kind_of_wait_names_the_blocking_session() {
 }
 
 #[test]
+fn the_waiters_for_a_hot_row_are_shown_while_its_holders_change() {
+    with_stack(|| {
+        let (mut sql, [.., monitor]) = with_rows();
+        let updates = "BEGIN; UPDATE t SET v = v + 2 WHERE k = 1; COMMIT;".repeat(200);
+        let sessions = Vec::from_iter((0..12).map(|n| sql.connect_read_committed(n % 3 + 1)));
+        let running = Vec::from_iter(sessions.iter().map(|it| sql.start(it, &updates, Recorder::default())));
+        sql.cluster.run_for(Duration::from_millis(500));
+        for _ in 0..100 {
+            let waiting = sql.run(&monitor, "SELECT pid FROM pg_stat_activity WHERE pg_blocking_pids(pid) <> '{}'");
+            assert!(waiting.len() >= 6, "{waiting:?}");
+        }
+        assert!(!running[0].is_complete());
+    });
+}
+
+#[test]
 fn a_node_that_is_down_causes_a_warning() {
     with_stack(|| {
         let (mut sql, sessions) = with_rows();
@@ -159,6 +175,11 @@ fn scans_are_counted_over_all_nodes_so_that_an_unused_index_is_found() {
         let indexes = "SELECT indexrelname, idx_scan FROM pg_stat_user_indexes ORDER BY 1";
         assert_eq!(sql.run(&c, indexes), ["t_pkey 2", "t_v_key 0"]);
         assert_eq!(sql.run(&c, "SELECT seq_scan, seq_tup_read, idx_scan FROM pg_stat_user_tables"), ["1 2 2"]);
+        // A foreign key without an index.
+        sql.run(&a, "CREATE TABLE c (k int REFERENCES t); INSERT INTO c VALUES (1), (1), (1)");
+        let read = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'c'";
+        sql.run(&a, "DELETE FROM t WHERE k = 2");
+        assert_eq!(sql.run(&c, read), ["3"]);
     });
 }
 

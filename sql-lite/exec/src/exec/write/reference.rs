@@ -37,7 +37,7 @@ use flotilla_sql_types::codec::{
 };
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{
-    ColumnId, ForeignKey, Index, IndexState, KeyPart, ReferentialAction, Snapshot, Table,
+    ColumnId, ForeignKey, Index, IndexState, KeyPart, Oid, ReferentialAction, Snapshot, Table,
 };
 use flotilla_sql_types::value::{BaseType, Datum, Type, cast, is_noop_cast};
 use flotilla_types::{Isolation, Key, KeySpan, ScanOutput, Strength, Wait};
@@ -313,7 +313,7 @@ impl Reference {
         let decoder = index_codec(&self.child, position).decoder(&columns, &context.memory)?;
         let txn = context.txn().projected(Some(decoder.projection()?));
         let (scan, memory) = (SpanScan::new(spans.into(), false, None), context.memory.reserve());
-        Ok(Box::new(ChildScan { reference: self, wanted, position, scan, memory, decoder, txn }))
+        Ok(Box::new(ChildScan { reference: self, wanted, position, counted_as: id, scan, memory, decoder, txn }))
     }
 
     /// Returns the position of the child's index that narrows a search most, and the positions in `columns` of its
@@ -478,6 +478,8 @@ pub(super) struct ChildScan<'a> {
     /// The position of the child's index, and what remains to be read of it.
     position: usize,
     scan: SpanScan,
+    /// See [`ScanTally::id_of`].
+    counted_as: Oid,
     /// The memory of the entries that were read ahead.
     memory: Reservation,
     decoder: RowDecoder,
@@ -503,6 +505,7 @@ impl ChildScan<'_> {
                 break;
             };
             self.memory.resize_exactly(self.scan.memory_bytes() as usize)?;
+            context.catalog.catalog().count_scans(self.counted_as, ScanCount { scans: 0, rows: rows.count() });
             for (key, value) in rows.entries() {
                 self.decoder
                     .decode(&key, &value, &context.memory, |at, value| row[reference.columns[at].child] = value)?;
