@@ -7,7 +7,7 @@ use flotilla_sim::{Cluster, RegionalCluster};
 use flotilla_system::events::EventLog;
 use flotilla_system::policies;
 use flotilla_system::settings::{self, Assignment};
-use flotilla_types::{Command, Read, StoreId};
+use flotilla_types::{ClusterVersion, Command, Read, StoreId};
 
 use super::harness::{Connection, SqlCluster, TIMEOUT, with_stack};
 
@@ -240,5 +240,16 @@ fn three_nodes_survive_a_region_and_an_insert_with_a_serial_key_takes_one_round_
         sql.cluster.crash(2, Duration::from_secs(3600));
         let survivor = sql.connect_as(1, "root", "homed").unwrap();
         assert_eq!(sql.run(&survivor, "INSERT INTO t DEFAULT VALUES; SELECT count(*) FROM t"), ["11"]);
+    });
+}
+
+#[test]
+fn surviving_a_region_with_three_voters_needs_the_new_cluster_version() {
+    with_stack(|| {
+        let cluster = Cluster::over_regions(1, 3, Duration::from_millis(2), &[]);
+        let mut sql = SqlCluster::running_on(cluster.at_version(ClusterVersion(ClusterVersion::V0_2.0 - 1)), 3);
+        let session = sql.connect(1);
+        let error = sql.try_run(&session, "CREATE DATABASE d WITH regions = 'us,eu,asia' survive = 'region'");
+        assert!(error.as_ref().is_err_and(|error| error.message.contains("finalized")), "{error:?}");
     });
 }
