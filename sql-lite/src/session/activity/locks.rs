@@ -267,3 +267,28 @@ impl Collection {
         rows
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The processes report at different times, so a range can name a holder that its gateway no longer knows.
+    #[test]
+    fn a_queue_is_shown_although_its_holder_has_just_ended() {
+        let (mut activity, txn) = (ClusterActivity::default(), |number: i32| TxnId([number as u8; 16]));
+        for process_id in 1..=3 {
+            // This array has the fields in the order of their declaration.
+            let session =
+                json!([process_id, "", "", "", "active", "", null, 1, null, null, 0, null, 0, null, 0, [], null, null]);
+            activity.sessions.push(serde_json::from_value(session).unwrap());
+            activity.owners.push((txn(process_id), TxnOwner::Session(process_id), false));
+            let (time, row_lock) = (Duration::from_millis(1), Some(Strength::Exclusive));
+            activity.waits.push(LockWait { waiter: txn(process_id), holder: txn(9), key: Key::MIN, time, row_lock });
+        }
+        let graph = WaitGraph::new(&activity, 0);
+        let all = Collection { activity, query: Default::default(), began: Duration::ZERO, graph };
+        assert_eq!([1, 2, 3].map(|process_id| all.blockers(process_id)), [vec![], vec![1], vec![1, 2]]);
+    }
+}
