@@ -39,6 +39,7 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
+.PHONY: e2e-standby sim-standby
 .PHONY: explore soak e2e-follow-load e2e-gray e2e-incidents e2e-upgrade
 .PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
 
@@ -103,8 +104,11 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-gray           Test hung files, starved processes, damaged files, overload and partial partitions on real
                      processes. Default: all of testing/e2e/gray.  SCENARIO=unhealthy ARGS="--help"
   e2e-recover        Destroy a majority of the nodes under load, and test flotilla recover.  ARGS="--help"
-  e2e-backup         Test backups and restores under load while nodes are killed, with a directory and with S3
-                     (SeaweedFS).  ARGS="--help"
+  e2e-backup         Test backups and restores under load while nodes are killed, with a directory, S3 (SeaweedFS) and
+                     Azure (Azurite).  ARGS="--help"
+  e2e-standby        Test a continuous backup and a standby under faults: switch over and back, then kill the primary.
+                     SCENARIO=cost measures the throughput with and without the backup.  ARGS="--help"
+  sim-standby        Simulate a primary and its standby under random faults.  SEEDS=1000 FIRST_SEED=0
   e2e-sql            Test SQL on real processes: psql, pgbench, psycopg, SQLAlchemy and Django; transfers and index
                      builds under faults; the disk space of dropped data; 5,000 tables. Default: all four.
                      SCENARIO=clients|faults|space|tables, or deletes for the disk space of three million deleted keys
@@ -142,8 +146,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      put, a point SELECT, an insert and TPC-B.  ARGS="--help"
 
 demo, sim, explore, models, fuzz, soak, sqllogictest, and the test and e2e targets end with a line
-`result key=value ...`, and exit with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd and
-e2e-kubernetes need micromamba. So do release, e2e-release, deny and lint-workflows.
+`result key=value ...`, and exit with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd,
+e2e-kubernetes and e2e-standby need micromamba. So do release, e2e-release, deny and lint-workflows.
 With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
 
@@ -323,6 +327,13 @@ e2e-incidents: build
 e2e-backup: build
 	@testing/e2e/run backup $(ARGS)
 
+e2e-standby: build
+	@testing/e2e/run standby$(SCENARIO:%=_%) $(ARGS)
+
+sim-standby: libraries
+	@STANDBY_SEEDS=$(SEEDS) STANDBY_FIRST_SEED=$(FIRST_SEED) cargo test --workspace --test sim --quiet -- --nocapture \
+		backup::continuous::random
+
 e2e-sql: build
 ifdef SCENARIO
 	@testing/e2e/run sql/$(SCENARIO) $(ARGS)
@@ -407,7 +418,7 @@ packages:
 		$(if $(filter e2e-apps,$(MAKECMDGOALS)),$(APP_PACKAGES)) \
 		$(if $(filter e2e-etcd,$(MAKECMDGOALS)),$(ETCD_PACKAGES)) \
 		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
-		$(if $(filter e2e-backup,$(MAKECMDGOALS)),conda:seaweedfs=4.18) \
+		$(if $(filter e2e-backup e2e-standby,$(MAKECMDGOALS)),conda:seaweedfs=4.18 conda:nodejs=22 postgresql) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \
 		$(if $(filter release e2e-release,$(MAKECMDGOALS)),dpkg-dev conda:$(HELM)) \

@@ -30,6 +30,8 @@ jobs:
           - e2e-abuse
           - e2e-apps
           - e2e-backup
+          - e2e-standby
+          - sim-standby SEEDS=200
           - e2e-console
           - e2e-coordination
           - e2e-differential

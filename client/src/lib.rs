@@ -118,7 +118,9 @@ mod txn;
 mod txn_handle;
 
 pub use admin::readiness::{Readiness, readiness};
-pub use admin::{Access, BackupKind, EtcdImport, NewUser, RestoreOptions, RestoreTarget, ScheduleOptions};
+pub use admin::{
+    Access, BackupKind, EtcdImport, NewUser, PromoteOptions, RestoreOptions, RestoreTarget, ScheduleOptions,
+};
 pub use client::Client;
 pub use coordination::barrier::{Barrier, DoubleBarrier};
 pub use coordination::group::GroupObserver;

@@ -1,4 +1,4 @@
-# The services that the three manifests extend. docs/guides/deploy-compose.md describes the variables.
+# The services that the manifests extend. docs/guides/deploy-compose.md describes the variables.
 
 x-container: &container
   image: ${FLOTILLA_IMAGE:-flotilla:local}
@@ -55,7 +55,7 @@ services:
       FLOTILLA_DISK_RESERVE: ${DISK_RESERVE:-256MiB}
       FLOTILLA_FAULT_MARKER_DIR: /var/lib/flotilla-faults
       FLOTILLA_CLEAR_FAULT: ${CLEAR_FAULT:-}
-    # Credentials for backups to S3 (docs/guides/backup.md).
+    # Credentials for backups to S3 or Azure (docs/guides/backup.md).
     #env_file: [/etc/flotilla/backup.env]
     volumes:
       # An anonymous volume, which keeps a node down after a disk fault even if the store's volume cannot be written.

@@ -371,7 +371,7 @@ groups:
       - alert: FlotillaBackupFailed
         expr: |
           sum by (cluster, kind) (
-            increase(flotilla_jobs_finished_total{kind=~"backup|verify_backup", state="failed"}[1h])
+            increase(flotilla_jobs_finished_total{kind=~"backup|continuous_backup|verify_backup", state="failed"}[1h])
           ) > 0
         labels:
           severity: warning
@@ -387,6 +387,33 @@ groups:
         annotations:
           summary: "{{ $value }} schedules have had no successful backup for two of their intervals."
           runbook_url: docs/guides/runbook.md#flotillabackupoverdue
+
+      - alert: FlotillaContinuousBackupLagging
+        expr: max by (cluster) (flotilla_backup_log_lag_seconds) > 60
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The continuous backup lacks the last {{ $value | humanizeDuration }} of writes."
+          runbook_url: docs/guides/runbook.md#flotillacontinuousbackuplagging
+
+      - alert: FlotillaStandbyLagging
+        expr: max by (cluster) (flotilla_standby_lag_seconds) > 60
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby is {{ $value | humanizeDuration }} further behind than its delay."
+          runbook_url: docs/guides/runbook.md#flotillastandbylagging
+
+      - alert: FlotillaPromotedWithoutBackup
+        expr: max by (cluster) (flotilla_standby_promoted_without_backup) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster has had no backup since its promotion."
+          runbook_url: docs/guides/runbook.md#flotillapromotedwithoutbackup
 
   - name: flotilla-security
     rules:

@@ -603,6 +603,48 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaBackupOverdue"}', value: 1}
 
+  - name: FlotillaContinuousBackupLagging
+    interval: 1m
+    input_series:
+      - series: flotilla_backup_log_lag_seconds{job="flotilla", instance="a"}
+        values: 10x60 70+60x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaContinuousBackupLagging"}', value: 1}
+
+  - name: FlotillaStandbyLagging
+    interval: 1m
+    input_series:
+      - series: flotilla_standby_lag_seconds{job="flotilla", instance="a"}
+        values: 10x60 70+60x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaStandbyLagging"}', value: 1}
+
+  - name: FlotillaPromotedWithoutBackup
+    interval: 1m
+    input_series:
+      - series: flotilla_standby_promoted_without_backup{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaPromotedWithoutBackup"}', value: 1}
+
   - name: FlotillaCertificateExpiresSoon
     interval: 1m
     input_series:

@@ -179,6 +179,12 @@ pub enum KvError {
         /// The id of the restore job.
         job: u64,
     },
+    /// The cluster was demoted in favour of its standby, and rejects writes.
+    #[error("the cluster is read-only, because job {job} has demoted it: connect to the cluster that was its standby")]
+    ReadOnly {
+        /// The id of the job.
+        job: u64,
+    },
     /// The transaction cannot continue, usually because of a conflict. It has no effects and should be restarted.
     #[error("the transaction must be retried: {message}")]
     RetryTxn {

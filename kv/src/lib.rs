@@ -75,7 +75,7 @@ pub use scan_meter::ScanMeter;
 pub use span_scan::{ChunkLimits, SpanScan};
 pub use state::admission::Permit;
 pub use state::txn::registry::{OpenTxn, TxnOwner};
-pub use state::watch::{WatchBatch, WatchCursor, WatchEvent, WatchStats};
+pub use state::watch::{RecentChanges, WatchBatch, WatchCursor, WatchEvent, WatchStats};
 pub use trace::span::{ChildKind, SharedSpan, Span, Tracer, current_span, in_span, span_of_batch};
 pub use trace::times::WaitTimes;
 pub use trace::{Attempt, Trace, error_class};

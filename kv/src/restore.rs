@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Reply, RestoreOp, RestoreState, ScanResult, WriteResult};
+use flotilla_types::{
+    Command, Key, KeySpan, RangeDescriptor, Reply, RestoreOp, RestorePhase, RestoreState, ScanResult, WriteResult,
+};
 
 use crate::error::not_empty;
 use crate::router::send::{Action, Target};
@@ -17,6 +19,9 @@ use crate::{KvError, Router};
 const LOAD_ROWS_MAX: usize = 2048;
 /// Maximum size of the keys and values in one request. A larger row is sent alone.
 const LOAD_BYTES_MAX: usize = 512 << 10;
+
+/// A key and its new value, or `None` to delete it.
+type Change = (Key, Option<Bytes>);
 
 impl Router {
     /// Advances the restore state of the range that contains `from`, and returns the range's end key as of the change.
@@ -33,7 +38,12 @@ impl Router {
         deadline: Duration,
     ) -> Result<Key, KvError> {
         not_empty(span)?;
-        let build = |_: &Key| RestoreOp::SetPhase { key: from.clone(), span: span.clone(), phase: state.phase };
+        let build = |_: &Key| RestoreOp::SetPhase {
+            key: from.clone(),
+            span: span.clone(),
+            phase: state.phase,
+            step: state.step,
+        };
         let (reply, _) = self.send_restore_op(state.job, from, deadline, build).await?;
         // The descriptor that routed the request may predate a split, whose right-hand side still has the old state.
         let Reply::Admin(mut descriptors) = reply else { return Err(unexpected_reply()) };
@@ -43,22 +53,39 @@ impl Router {
     /// Writes the leading `rows` that lie in one range and fit into one request, and returns their number. The keys
     /// must be sorted and distinct. The request is admitted like a low-priority write.
     ///
-    /// A delayed attempt can be applied until the phase changes, so a job must never write two values to one key.
+    /// A delayed attempt can be applied until the range enters a later step or phase, so a job must never write two
+    /// values to one key in one `step`. The range enters a step with its first write, which lets the others sleep.
     ///
     /// # Errors
-    /// `Invalid` unless the range is in the phase `Loading` of `job`. See [`KvError`] for the others.
-    pub async fn restore_rows(&self, job: u64, rows: &[(Key, Bytes)], deadline: Duration) -> Result<usize, KvError> {
+    /// `Invalid` unless the range is in the phase `Loading` of `job`, and in no later step. See [`KvError`] for the
+    /// others.
+    pub async fn restore_rows(
+        &self,
+        job: u64,
+        step: u64,
+        rows: &[Change],
+        deadline: Duration,
+    ) -> Result<usize, KvError> {
         let Some((first, _)) = rows.first() else { return Ok(0) };
-        let build = |end: &Key| RestoreOp::Load(leading_rows(rows, end).to_vec());
-        let (_, end) = self.send_restore_op(job, first, deadline, build).await?;
+        let build = |end: &Key| RestoreOp::Load { rows: leading_rows(rows, end).to_vec(), step };
+        let (_, end) = match self.send_restore_op(job, first, deadline, build).await {
+            Err(KvError::Invalid { .. }) if step > 0 => {
+                let state = RestoreState { job, phase: RestorePhase::Loading, step };
+                self.set_restore_state(&KeySpan::ALL, first, state, deadline).await?;
+                self.send_restore_op(job, first, deadline, build).await?
+            }
+            result => result?,
+        };
         Ok(leading_rows(rows, &end).len())
     }
 
     /// Scans one page of `span` for a key whose newest version has a value, and returns at most one row. The scan waits
-    /// for all locks, so no client's write can appear later in the part that it found empty.
+    /// for all locks, so no client's write can appear later in the part that it found empty. In a read-only range, it
+    /// only waits for the intents, and returns no row.
     ///
     /// # Errors
-    /// `Invalid` unless the range is in the phase `Loading` of `job`, and `Locked` if a lock outlasts the deadline.
+    /// `Invalid` unless the range is in the phase `Loading` or `ReadOnly` of `job`, and `Locked` if a lock outlasts the
+    /// deadline.
     pub async fn first_offline_row(&self, job: u64, span: &KeySpan, deadline: Duration) -> Result<ScanResult, KvError> {
         not_empty(span)?;
         let build = |end: &Key| RestoreOp::FirstRow(truncated(span, end));
@@ -95,10 +122,10 @@ impl Router {
 }
 
 /// Returns the leading rows below `end` that fit into one request, and at least the first row.
-fn leading_rows<'a>(rows: &'a [(Key, Bytes)], end: &Key) -> &'a [(Key, Bytes)] {
+fn leading_rows<'a>(rows: &'a [Change], end: &Key) -> &'a [Change] {
     let mut bytes = 0;
     let fitting = rows.iter().take(LOAD_ROWS_MAX).take_while(|(key, value)| {
-        bytes += key.as_bytes().len() + value.len();
+        bytes += key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len);
         key < end && bytes <= LOAD_BYTES_MAX
     });
     &rows[..fitting.count().max(1)]
@@ -123,7 +150,7 @@ mod tests {
     fn request_ends_at_the_range_boundary_or_at_a_limit() {
         let key = |number: u16| keys::user(&number.to_be_bytes());
         let count = |value_bytes: usize, end: &Key| {
-            let value = Bytes::from(vec![0; value_bytes]);
+            let value = Some(Bytes::from(vec![0; value_bytes]));
             let rows: Vec<_> = (0..3000).map(|number| (key(number), value.clone())).collect();
             leading_rows(&rows, end).len()
         };

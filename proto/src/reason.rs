@@ -73,7 +73,8 @@ reasons! {
     Diverged = "DIVERGED", Unavailable;
     /// The request needs data that is damaged on disk, and no intact copy exists. A retry will fail in the same way.
     DataLoss = "DATA_LOSS", DataLoss;
-    /// A restore job has taken the keys offline. The request had no effect. Retry when the job has ended.
+    /// A restore job has taken the keys offline, or a demotion has made them read-only. The request had no effect.
+    /// Retry when the job has ended.
     RangeOffline = "RANGE_OFFLINE", FailedPrecondition;
     /// No placement driver responded before the deadline, usually because the system range has no leader.
     DriverUnavailable = "DRIVER_UNAVAILABLE", Unavailable;

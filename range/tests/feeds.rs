@@ -17,7 +17,7 @@ const FEED: RequestId = RequestId([7; 16]);
 const SEGMENT: SegmentId = SegmentId(1);
 
 fn add_segment() -> FeedUpdate {
-    FeedUpdate::Add { segment: SEGMENT, range: USER, span: KeySpan::prefix(user("w/")) }
+    FeedUpdate::Add { is_passive: false, segment: SEGMENT, range: USER, span: KeySpan::prefix(user("w/")) }
 }
 
 fn update_request(sequence: u64, update: FeedUpdate) -> FeedRequest {
@@ -116,9 +116,14 @@ fn the_slowest_shard_holds_back_the_resolved_timestamp_until_its_segment_ends() 
     let (other_segment, other_shard) = (SegmentId(2), world.shard_of(store, right.range));
     assert_ne!(other_shard, world.shard_of(store, USER));
     let mut feed = Feed { store, world, polls: 0, updates: 0 };
-    feed.update(FeedUpdate::Add { segment: SEGMENT, range: USER, span: KeySpan { start: user("w/"), ..left.span } });
+    feed.update(FeedUpdate::Add {
+        is_passive: false,
+        segment: SEGMENT,
+        range: USER,
+        span: KeySpan { start: user("w/"), ..left.span },
+    });
     let span = KeySpan { end: user("w0"), ..right.span };
-    feed.update(FeedUpdate::Add { segment: other_segment, range: right.range, span });
+    feed.update(FeedUpdate::Add { is_passive: false, segment: other_segment, range: right.range, span });
     feed.catch_up();
 
     feed.world.shard(store, other_shard).is_blocked = true;
@@ -221,7 +226,12 @@ fn a_full_buffer_ends_the_segment_while_writes_continue() {
     assert_changes(&messages, &keys[..16]);
     assert_eq!(messages.len(), 17, "nothing may be resolved after a change was dropped");
 
-    feed.update(FeedUpdate::Add { segment: SegmentId(2), range: USER, span: KeySpan::prefix(user("w/")) });
+    feed.update(FeedUpdate::Add {
+        is_passive: false,
+        segment: SegmentId(2),
+        range: USER,
+        span: KeySpan::prefix(user("w/")),
+    });
     feed.world.write(99, put("w/later", "")).unwrap();
     assert_changes(&feed.catch_up(), &["w/later"]);
 }

@@ -217,7 +217,7 @@ fn impossible_merges_are_rejected_without_a_freeze() {
 
     world.configure(RIGHT, &[1, 2, 3], &[]);
     let span = owner(&mut world, &user("m")).span;
-    let op = RestoreOp::SetPhase { key: user("m"), span, phase: RestorePhase::Loading };
+    let op = RestoreOp::SetPhase { key: user("m"), span, phase: RestorePhase::Loading, step: 0 };
     world.call_of(RIGHT, &Command::Restore { job: 7, op }).unwrap();
     assert_retry_later(try_merge(&mut world), "offline");
     assert!(!world.counts.contains_key("flotilla_range_merges_aborted_total"));
@@ -561,7 +561,7 @@ fn watch_segments_end_and_catch_up_from_the_merged_range() {
     let segment = SegmentId(1);
     let feeds = [(USER, "a", 1), (RIGHT, "z", 2)].map(|(range, key, id)| {
         let (store, feed) = (world.leader(range).unwrap(), RequestId([id; 16]));
-        let add = FeedUpdate::Add { segment, range, span: KeySpan::point(user(key)) };
+        let add = FeedUpdate::Add { is_passive: false, segment, range, span: KeySpan::point(user(key)) };
         send(&mut world, store, FeedRequest::Update { feed, sequence: 0, updates: vec![(SubscriptionId(1), add)] });
         (store, feed)
     });

@@ -21,7 +21,7 @@ const SPAN: KeySpan = KeySpan { start: keys::USER, end: Key::MAX };
 const OFFLINE: RangeError = RangeError::Offline { range: USER, job: JOB };
 
 fn set_phase(job: u64, phase: RestorePhase) -> Command {
-    Command::Restore { job, op: RestoreOp::SetPhase { key: keys::USER, span: SPAN, phase } }
+    Command::Restore { job, op: RestoreOp::SetPhase { key: keys::USER, span: SPAN, phase, step: 0 } }
 }
 
 const fn restore(op: RestoreOp) -> Command {
@@ -29,7 +29,10 @@ const fn restore(op: RestoreOp) -> Command {
 }
 
 fn load(keys: &[&str]) -> Command {
-    restore(RestoreOp::Load(keys.iter().map(|key| (user(key), Bytes::from_static(b"restored"))).collect()))
+    restore(RestoreOp::Load {
+        rows: keys.iter().map(|key| (user(key), Some(Bytes::from_static(b"restored")))).collect(),
+        step: 0,
+    })
 }
 
 fn split(world: &World) -> Command {
@@ -174,7 +177,8 @@ fn state_only_increases_and_each_operation_needs_its_phase() {
 #[test]
 fn range_that_extends_beyond_the_span_keeps_its_state() {
     let (mut world, _) = started();
-    let partial = |phase| restore(RestoreOp::SetPhase { key: user("k"), span: KeySpan::point(user("k")), phase });
+    let partial =
+        |phase| restore(RestoreOp::SetPhase { key: user("k"), span: KeySpan::point(user("k")), phase, step: 0 });
     assert_invalid(&mut world, partial(Loading), "split it first");
     exec(&mut world, partial(Ended));
     exec(&mut world, set_phase(JOB, Loading));
@@ -247,9 +251,9 @@ fn rows_are_loaded_above_a_tombstone_in_the_future() {
 fn loading_does_not_read_each_key_and_is_admitted_at_low_priority() {
     let (mut world, leader) = loading();
     world.run_for(Duration::from_secs(2));
-    let rows = (0..1000).map(|number| (user(&format!("{number:03}")), Bytes::new())).collect();
+    let rows = (0..1000).map(|number| (user(&format!("{number:03}")), Some(Bytes::new()))).collect();
     let before = world.engine_reads.get();
-    exec(&mut world, restore(RestoreOp::Load(rows)));
+    exec(&mut world, restore(RestoreOp::Load { rows, step: 0 }));
     assert!(world.engine_reads.get() - before < 100);
     world.nodes.get_mut(&leader).unwrap().push(Event::Backlog(50));
     assert!(matches!(try_exec(&mut world, load(&["k"])), Err(RangeError::Overloaded { .. })));

@@ -145,7 +145,7 @@ fn holder_sees_each_acknowledged_write_of_any_kind() {
     await_read(&mut world, LEARNER, USER, "k", "intent");
 
     let span = KeySpan { start: keys::USER, end: Key::MAX };
-    let op = RestoreOp::SetPhase { key: keys::USER, span, phase: RestorePhase::Loading };
+    let op = RestoreOp::SetPhase { key: keys::USER, span, phase: RestorePhase::Loading, step: 0 };
     exec(&mut world, Command::Restore { job: 7, op });
     assert!((0..10).all(|_| read(&mut world, LEARNER, "z").is_none()), "the range is offline");
 }

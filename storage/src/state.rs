@@ -188,8 +188,10 @@ pub fn encode_restore_state(state: RestoreState) -> Bytes {
         RestorePhase::Loading => 1,
         RestorePhase::Clearing => 2,
         RestorePhase::Ended => 3,
+        RestorePhase::ReadOnly => 4,
     };
-    RecordWriter::new(VERSION).u64(state.job).u8(phase).finish().into()
+    let record = RecordWriter::new(VERSION).u64(state.job);
+    if state.step == 0 { record.u8(phase) } else { record.u8(5).u64(state.step) }.finish().into()
 }
 
 /// Decodes a record written by [`encode_restore_state`].
@@ -199,14 +201,16 @@ pub fn encode_restore_state(state: RestoreState) -> Bytes {
 pub fn decode_restore_state(bytes: &[u8]) -> Result<RestoreState, RecordError> {
     let mut record = RecordReader::new("restore state", VERSION, bytes)?;
     let job = record.u64()?;
-    let phase = match record.u8()? {
-        1 => RestorePhase::Loading,
-        2 => RestorePhase::Clearing,
-        3 => RestorePhase::Ended,
+    let (phase, step) = match record.u8()? {
+        1 => (RestorePhase::Loading, 0),
+        2 => (RestorePhase::Clearing, 0),
+        3 => (RestorePhase::Ended, 0),
+        4 => (RestorePhase::ReadOnly, 0),
+        5 => (RestorePhase::Loading, record.u64()?),
         _ => return record.reject("unknown phase"),
     };
     record.end()?;
-    Ok(RestoreState { job, phase })
+    Ok(RestoreState { job, phase, step })
 }
 
 /// A range's part in a merge (docs/design/merges.md). `attempt` is the index of the entry that began the attempt in the
@@ -404,8 +408,8 @@ mod tests {
             prop_assert_eq!(Thresholds::decode(&thresholds.encode()), Ok(thresholds));
             let successors: Box<[StoreId]> = n.iter().copied().map(StoreId).collect();
             prop_assert_eq!(decode_store_list(&encode_store_list(&successors)), Ok(successors));
-            for phase in [RestorePhase::Loading, RestorePhase::Clearing, RestorePhase::Ended] {
-                let state = RestoreState { job: n[0], phase };
+            for phase in [RestorePhase::Loading, RestorePhase::Clearing, RestorePhase::ReadOnly, RestorePhase::Ended] {
+                let state = RestoreState { job: n[0], phase, step: if phase == RestorePhase::Loading { n[1] % 3 } else { 0 } };
                 prop_assert_eq!(decode_restore_state(&encode_restore_state(state)), Ok(state));
                 let replacements = Replacements { restore: flag.then_some(state), history_start: t, recovered_at: u };
                 prop_assert_eq!(Replacements::decode(&replacements.encode()), Ok(replacements));

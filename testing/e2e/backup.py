@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests backup and restore on real processes, with a directory and with S3.
+"""Tests backup and restore on real processes, with a directory, S3 and Azure Blob Storage.
 
 Backups run under KV and SQL transfers while nodes are killed. Restored data must have the bank's total, and must equal
 a historical read of the source cluster.
@@ -23,12 +23,11 @@ import time
 import grpc
 import psycopg
 
-import backup_storage
 import flotilla_grpc
+from backup_storage import STORAGES
 from cluster import BINARY, create_certificates, in_background, require, run_script
 from sql_cluster import SqlCluster, check_index, load, rows, say, value
 
-STORAGES = {"directory": backup_storage.directory, "s3": backup_storage.s3}
 ACCOUNTS = 100
 BALANCE = 1000
 # The filler takes each node at least 20 seconds at the slow rate, which leaves time to kill the owner of a job.
@@ -473,12 +472,13 @@ def restart_with(cluster, **variables):
 
 
 def check_wrong_credentials(cluster):
-    wrong = "a-wrong-secret"
-    restart_with(cluster, AWS_SECRET_ACCESS_KEY=wrong)
+    # Azure's keys are in Base64.
+    wrong = "AWrongSecret"
+    restart_with(cluster, AWS_SECRET_ACCESS_KEY=wrong, AZURE_STORAGE_ACCOUNT_KEY=wrong)
     for node in cluster.nodes:
         cluster.wait_for_sql(node)
     commands = (("backup", "create"), ("backup", "ls"), ("restore", "--cluster"))
-    texts = [cluster.require_failure("check the AWS credentials", *command, cluster.url) for command in commands]
+    texts = [cluster.require_failure("check the credentials", *command, cluster.url) for command in commands]
     say(f"wrong credentials: {texts[0].strip()}")
     texts += [json.dumps(cluster.jobs()), *(node.log.read_text() for node in cluster.nodes)]
     for secret in (wrong, *cluster.storage.credentials.values()):

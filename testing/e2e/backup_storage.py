@@ -1,16 +1,23 @@
-"""The two kinds of storage in the backup scenario. Each gives the test direct access to its files, to damage them."""
+"""The kinds of storage in the backup scenarios. Each gives the test direct access to its files, to damage them."""
 
+import base64
 import contextlib
 import json
+import os
 import pathlib
 import secrets
 import subprocess
 import urllib.error
 import urllib.request
 
+from azure.core.exceptions import AzureError
+from azure.storage.blob import ContainerClient
+
 from cluster import LOG_TAIL_BYTES, Failed, reserve_address, wait_for
 
 BUCKET = "backups"
+ACCOUNT = "flotilla"
+AZURITE = "azurite@3.35.0"
 
 
 class Directory:
@@ -78,6 +85,59 @@ class Bucket:
         return True
 
 
+class Container:
+    """A container of Azurite. The test uses Microsoft's client."""
+
+    def __init__(self, address):
+        self.endpoint, key = f"http://{address}/{ACCOUNT}", base64.b64encode(secrets.token_bytes(32)).decode()
+        self.credentials = {"AZURE_STORAGE_ACCOUNT_KEY": key}
+        credential = {"account_name": ACCOUNT, "account_key": key}
+        self.client = ContainerClient(self.endpoint, BUCKET, credential, retry_total=0)
+
+    def url(self, collection):
+        return f"az://{BUCKET}/{collection}?account={ACCOUNT}&endpoint={self.endpoint}"
+
+    def files(self, directory):
+        return sorted(entry.name.rstrip("/") for entry in self.client.walk_blobs(f"{directory}/"))
+
+    def read(self, path):
+        return self.client.download_blob(path).readall()
+
+    def write(self, path, content):
+        self.client.upload_blob(path, content, overwrite=True)
+
+    def delete(self, path):
+        self.client.delete_blob(path)
+
+    def try_create(self):
+        try:
+            self.client.create_container()
+        except AzureError:
+            return False
+        return True
+
+
+@contextlib.contextmanager
+def azure(root):
+    """Runs Azurite on the loopback interface, with its files in `root`, and yields a container."""
+    tools = pathlib.Path.home() / ".cache" / "flotilla" / "tools" / AZURITE
+    program = tools / "node_modules" / ".bin" / "azurite-blob"
+    if not program.exists():
+        subprocess.run(["npm", "install", "--silent", "--prefix", tools, AZURITE], check=True, timeout=900)
+    address = reserve_address()
+    container = Container(address)
+    root.mkdir(parents=True)
+    command = [program, "--blobHost", "127.0.0.1", "--blobPort", address.split(":")[1], "--location", root, "--silent"]
+    command += ["--skipApiVersionCheck", "--disableTelemetry"]
+    environment = dict(os.environ, AZURITE_ACCOUNTS=f"{ACCOUNT}:{container.credentials['AZURE_STORAGE_ACCOUNT_KEY']}")
+    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as container.server:
+        try:
+            wait_for("Azurite to serve", container.try_create, 120, pause=0.5)
+            yield container
+        finally:
+            container.server.kill()
+
+
 @contextlib.contextmanager
 def directory(root):
     yield Directory(root)
@@ -94,7 +154,7 @@ def s3(root):
     root.mkdir(parents=True)
     (root / "s3.json").write_text(json.dumps({"identities": [identity]}))
     command = ["weed", "-logtostderr", "server", f"-dir={root}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
-    command += ["-master.telemetry=false", "-master.volumeSizeLimitMB=64", "-volume.max=32"]
+    command += ["-master.telemetry=false", "-master.volumeSizeLimitMB=256", "-volume.max=64"]
     command += ["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0"]
     ports = {name: address.split(":")[1] for name, address in addresses.items()}
     command += [f"-{name}={port}" for name, port in ports.items()]
@@ -104,6 +164,7 @@ def s3(root):
             wait_for("SeaweedFS to serve", lambda: server.poll() is not None or bucket.try_create(), 180, pause=0.5)
             if server.poll() is not None:
                 raise Failed(f"SeaweedFS exited. Its log ends with:\n{log.read_text()[-LOG_TAIL_BYTES:]}")
+            bucket.server = server
             yield bucket
         finally:
             server.kill()
@@ -111,3 +172,6 @@ def s3(root):
             for port in ports.values():
                 for path in pathlib.Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
                     path.unlink()
+
+
+STORAGES = {"directory": directory, "s3": s3, "azure": azure}

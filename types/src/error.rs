@@ -170,6 +170,12 @@ pub enum RangeError {
         /// The id of the restore job.
         job: u64,
     },
+    /// The range rejects writes, because the cluster was demoted in favour of its standby.
+    #[error("the range is read-only for job {job}")]
+    ReadOnly {
+        /// The id of the job that has demoted the cluster.
+        job: u64,
+    },
     /// A transactional operation was rejected. The transaction coordinator handles this error.
     #[error(transparent)]
     Txn(#[from] TxnRejection),

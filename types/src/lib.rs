@@ -67,7 +67,8 @@ pub use condensed::CondensedSpans;
 pub use descriptor::{ConfTarget, DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind, SplitExpiry};
 pub use error::RangeError;
 pub use feed::{
-    Change, ChangesPage, ChangesRequest, FeedMessage, FeedReply, FeedRequest, FeedUpdate, SegmentId, SubscriptionId,
+    Change, ChangesPage, ChangesRequest, FeedMessage, FeedReply, FeedRequest, FeedUpdate, PASSIVE_LAG, SegmentId,
+    SubscriptionId,
 };
 pub use fence::Fence;
 pub use gc_ttl::{GcTtl, GcTtls};

@@ -604,7 +604,7 @@ impl RangeRequest {
     pub fn approximate_bytes(&self) -> usize {
         let values = match &self.command {
             Command::Write { write, .. } => write_size(write),
-            Command::Restore { op: RestoreOp::Load(rows), .. } => rows_size(rows),
+            Command::Restore { op: RestoreOp::Load { rows, .. }, .. } => writes_size(rows),
             Command::Bulk(BulkOp::Load { rows, .. }) => rows_size(rows),
             Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
             Command::Txn { op: TxnOp::GetMany { keys, .. } | TxnOp::Locks { keys, .. }, .. } => {

@@ -59,7 +59,8 @@ mod switches {
     }
 }
 
-/// A condition that read leases, local limits, best-effort locks or the etcd API rely on. A node follows all of them.
+/// A condition that read leases, local limits, best-effort locks, the etcd API or backups rely on. A node follows all
+/// of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SafetyRule {
     /// A grant ends no later than its leader's lease.
@@ -116,10 +117,24 @@ pub enum SafetyRule {
     EtcdCompactRevision,
     /// The keepalive of an etcd lease is stored before it is acknowledged.
     EtcdStoreKeepalive,
+    /// A slot protects its confirmed timestamp, and no later one.
+    SlotProtectsConfirmed,
+    /// Only the latest reader of a slot can confirm a timestamp.
+    SlotEpoch,
+    /// A continuous backup exports the changes that a node no longer has in memory.
+    LogFillsGaps,
+    /// A merge of segments keeps the older versions of each key.
+    LogKeepsHistory,
+    /// A continuous backup uses passive subscriptions.
+    LogIsPassive,
+    /// The ranges of a standby reject the writes of an earlier step.
+    StandbySteps,
+    /// A standby completes its current step before it is promoted.
+    StandbyWholeStep,
 }
 
 impl SafetyRule {
-    /// All rules.
+    /// All rules but those of slots, continuous backups and standbys, whose tests need a storage and two clusters.
     pub const ALL: [Self; 27] = [
         Self::WithinLease,
         Self::NewestGrant,
@@ -181,6 +196,13 @@ impl SafetyRule {
             Self::EtcdProgressAfterEvents => "etcd-progress-after-events",
             Self::EtcdCompactRevision => "etcd-compact-revision",
             Self::EtcdStoreKeepalive => "etcd-store-keepalive",
+            Self::SlotProtectsConfirmed => "slot-protects-confirmed",
+            Self::SlotEpoch => "slot-epoch",
+            Self::LogFillsGaps => "log-fills-gaps",
+            Self::LogKeepsHistory => "log-keeps-history",
+            Self::LogIsPassive => "log-is-passive",
+            Self::StandbySteps => "standby-steps",
+            Self::StandbyWholeStep => "standby-whole-step",
         }
     }
 }

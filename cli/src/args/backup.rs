@@ -1,4 +1,4 @@
-//! The arguments of `flotilla backup` and `flotilla restore`.
+//! The arguments of `flotilla backup`, `flotilla restore` and `flotilla standby`.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -9,13 +9,14 @@ use flotilla_types::Timestamp;
 use super::{Common, Encoding, SpanArgs};
 
 /// The options that select what to restore.
-const TARGETS: [&str; 6] = ["cluster", "table", "etcd", "prefix", "from", "to"];
+const TARGETS: [&str; 7] = ["cluster", "database", "table", "etcd", "prefix", "from", "to"];
 
 // Where the backups are. A doc comment would replace the help of the commands that include these arguments.
 #[derive(Debug, Clone, Args)]
 pub struct LocationArgs {
-    /// An absolute directory that all nodes share, nodelocal://NODE_ID/DIRECTORY for a directory of one node, or
-    /// s3://BUCKET/PREFIX with the optional parameters endpoint=URL and region=REGION.
+    /// An absolute directory that all nodes share, nodelocal://NODE_ID/DIRECTORY for a directory of one node,
+    /// s3://BUCKET/PREFIX with the optional parameters endpoint=URL and region=REGION, or for Azure Blob Storage
+    /// az://CONTAINER/PREFIX?account=NAME with the optional parameter endpoint=URL.
     pub url: String,
     /// The file on every node that holds the encryption key, as from `openssl rand -hex 32`. Default: no encryption.
     #[arg(long, value_name = "PATH")]
@@ -83,7 +84,11 @@ pub enum ScheduleCommand {
         location: LocationArgs,
         /// Time between two backups, from 10s to 90d.
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
-        every: Duration,
+        #[arg(required_unless_present = "continuous")]
+        every: Option<Duration>,
+        /// Write the changes every few seconds, instead of incremental backups. A standby needs this.
+        #[arg(long, conflicts_with = "every")]
+        continuous: bool,
         /// Time between two full backups; the others are incremental. Default: 1d, or --every if that is longer.
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         full_every: Option<Duration>,
@@ -110,9 +115,20 @@ pub struct Restore {
     /// data.
     #[arg(long, conflicts_with_all = ["table", "prefix", "from", "to"])]
     pub cluster: bool,
-    /// Restore one SQL table. The name may be qualified with its schema and database, and is quoted as in SQL.
+    /// With --cluster, make this cluster a standby: it keeps applying the continuous backup at URL, and serves no data
+    /// until `flotilla standby promote`. The command returns when the first load is complete.
+    #[arg(long, requires = "cluster", conflicts_with_all = ["database", "table", "etcd", "prefix", "from", "to", "as_of", "before"])]
+    pub follow: bool,
+    /// Keep the standby this far behind the clock, so that it can be promoted to a time before a mistake. Default: 0s.
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "follow")]
+    pub delay: Option<Duration>,
+    /// Restore one SQL database with all of its objects. The name is quoted as in SQL.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["cluster", "table", "etcd", "prefix", "from", "to"])]
+    pub database: Option<String>,
+    /// Restore a SQL table. The name may be qualified with its schema and database, and is quoted as in SQL. Repeat the
+    /// option for several tables of one database, which then keep the foreign keys between them.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["prefix", "from", "to"])]
-    pub table: Option<String>,
+    pub table: Vec<String>,
     /// Restore one keyspace of the etcd API, with its leases and its policy. The destination must not exist, or must
     /// never have been written.
     #[arg(long, value_name = "KEYSPACE")]
@@ -120,11 +136,12 @@ pub struct Restore {
     pub etcd: Option<String>,
     #[command(flatten)]
     pub span: SpanArgs,
-    /// The new name for --table or --etcd, or the new prefix for --prefix.
+    /// The new name for --database, --table or --etcd, or the new prefix for --prefix. With several tables, give one
+    /// for each, in the same order.
     #[arg(long, value_name = "NEW", conflicts_with_all = ["cluster", "from", "to"])]
-    pub into: Option<String>,
+    pub into: Vec<String>,
     /// The time to restore: as in RFC 3339 (2026-03-01T12:00:00Z), as SQL's now() prints it, or a timestamp that
-    /// another command printed. Default: the end of the newest backup.
+    /// another command printed. Default: the newest time that `flotilla backup ls` shows.
     #[arg(long, value_name = "WHEN", value_parser = parse_time)]
     pub as_of: Option<Timestamp>,
     /// Restore a time just over 5 s before WHEN, which has no write that was sent at or after WHEN. Use it to undo a
@@ -142,6 +159,42 @@ pub struct Restore {
     pub common: Common,
     #[command(flatten)]
     pub encoding: Encoding,
+}
+
+/// The arguments of `flotilla standby`.
+#[derive(Debug, Clone, Args)]
+pub struct Standby {
+    #[command(flatten)]
+    pub common: Common,
+    #[command(subcommand)]
+    pub command: StandbyCommand,
+}
+
+/// The subcommands of `flotilla standby`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum StandbyCommand {
+    /// Show how far this standby has followed its primary. Exits with status 1 if the cluster is not a standby.
+    Status,
+    /// On the primary: reject all writes, and wait until the continuous backup has the last one.
+    ///
+    /// This is the first step of a switch that loses nothing. To undo it, cancel its job with `flotilla jobs cancel`.
+    Demote,
+    /// On the standby: serve clients, with the state of one timestamp, which is printed.
+    Promote {
+        /// Go on although the primary has not been demoted, and lose its last writes. Stop the primary or cut it off
+        /// from all clients first, unless this is a drill: nothing else prevents two primaries.
+        #[arg(long)]
+        force: bool,
+        /// The time whose state the cluster gets, as for `flotilla restore`. Default: the newest one.
+        #[arg(long, value_name = "WHEN", value_parser = parse_time, requires = "force")]
+        as_of: Option<Timestamp>,
+        /// Use a time just over 5 s before WHEN, which has no write that was sent at or after WHEN.
+        #[arg(long, value_name = "WHEN", value_parser = parse_time, requires = "force", conflicts_with = "as_of")]
+        before: Option<Timestamp>,
+        /// Apply the changes that --delay has held back, too.
+        #[arg(long, conflicts_with_all = ["as_of", "before"])]
+        latest: bool,
+    },
 }
 
 /// Parses an HLC timestamp or a calendar time. The latter needs a UTC offset: a guess could be wrong by hours.

@@ -70,10 +70,12 @@ pub enum Command {
     Txn(Txn),
     /// Take, list, verify and schedule backups.
     Backup(Backup),
-    /// Restore a cluster, a SQL table, an etcd keyspace or a span of keys from a backup.
+    /// Restore a cluster, a SQL database, tables, an etcd keyspace or a span of keys from a backup.
     ///
     /// Never overwrites data: the destination must be empty. Exits with status 1 if the job fails.
     Restore(Restore),
+    /// Show the state of a standby cluster, and switch over to it.
+    Standby(Standby),
     /// Protect old versions from garbage collection, for exports and long-running reads.
     Protection(Protection),
     /// Create, list and remove users, and set their passwords.
@@ -533,6 +535,7 @@ impl Command {
             Self::Txn(txn) => &txn.common,
             Self::Backup(backup) => &backup.common,
             Self::Restore(restore) => &restore.common,
+            Self::Standby(standby) => &standby.common,
             Self::Protection(protection) => &protection.common,
             Self::Debug(debug) => &debug.common,
             Self::Settings(settings) => &settings.common,

@@ -123,6 +123,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
             | Command::Etcd(Etcd { command: EtcdCommand::Import(_) | EtcdCommand::Drop { .. }, .. })
             | Command::Backup(_)
             | Command::Restore(_)
+            | Command::Standby(_)
             | Command::Watch(_)
             | Command::Lock(_)
             | Command::Elect(_)
@@ -162,6 +163,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Txn(txn) => txn::run(&connect().await?, &txn.command, &mut output).await,
         Command::Backup(backup) => system::backup::run(&connect().await?, backup.command, &mut output).await,
         Command::Restore(restore) => system::backup::restore(&connect().await?, restore, &mut output).await,
+        Command::Standby(standby) => system::backup::standby(&connect().await?, standby.command, &mut output).await,
         Command::Protection(protection) => {
             protection::run(&connect().await?, protection.encoding, protection.command, &mut output).await
         }

@@ -30,12 +30,27 @@ pub enum BackupKind {
 /// The optional arguments of [`Client::restore`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// The time to restore, or `None` for the end of the newest backup. To leave out a write, choose a time more than
-    /// five seconds before it was sent: a transaction can commit below the time of its writes.
+    /// The time to restore, or `None` for the newest one. To leave out a write, choose a time more than five seconds
+    /// before it was sent: a transaction can commit below the time of its writes.
     pub as_of: Option<Timestamp>,
     /// Whether to leave out the regions of SQL databases and the localities of tables. Otherwise the job fails if the
     /// cluster cannot satisfy them.
     pub without_localities: bool,
+    /// Makes the cluster a standby, which keeps applying the continuous backup this far behind the clock, until
+    /// [`Client::promote`]. Needs [`RestoreTarget::Cluster`], and no `as_of`.
+    pub follow: Option<Duration>,
+}
+
+/// The arguments of [`Client::promote`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PromoteOptions {
+    /// Whether to go on although the primary has not been demoted. Its later writes are lost, and the caller must have
+    /// cut it off from all clients.
+    pub force: bool,
+    /// The time to which the standby is promoted, or `None` for the newest one. Needs `force`.
+    pub as_of: Option<Timestamp>,
+    /// Confirms that a forced promotion without `as_of` should apply the changes that a delay has held back.
+    pub latest: bool,
 }
 
 /// The part of a backup that [`Client::restore`] restores.
@@ -48,6 +63,15 @@ pub enum RestoreTarget {
         /// The name that the table had at the time to which it is restored.
         name: String,
         /// The name of the restored table, if it differs.
+        new_name: Option<String>,
+    },
+    /// Several SQL tables of one database, with the foreign keys between them. Each has the two names of `Table`.
+    Tables(Vec<(String, Option<String>)>),
+    /// One SQL database with all of its objects. Names are quoted as in SQL.
+    Database {
+        /// The name in the backup.
+        name: String,
+        /// The name of the restored database, if it differs.
         new_name: Option<String>,
     },
     /// A span of application keys.
@@ -73,6 +97,10 @@ impl From<RestoreTarget> for wire::Target {
         match target {
             RestoreTarget::Cluster => Self::Cluster(wire::Cluster {}),
             RestoreTarget::Table { name, new_name } => Self::Table(wire::Table { name, new_name }),
+            RestoreTarget::Tables(names) => Self::Tables(wire::Tables {
+                tables: names.into_iter().map(|(name, new_name)| wire::Table { name, new_name }).collect(),
+            }),
+            RestoreTarget::Database { name, new_name } => Self::Database(wire::Database { name, new_name }),
             RestoreTarget::Span(Span { start, end }) => Self::Span(wire::Span { start, end }),
             RestoreTarget::RenamedPrefix { prefix, new_prefix } => {
                 Self::RenamedPrefix(wire::RenamedPrefix { prefix, new_prefix })
@@ -93,6 +121,8 @@ pub struct ScheduleOptions {
     pub full_interval: Duration,
     /// The minimum time for which a backup is kept. At least `interval`.
     pub retention: Duration,
+    /// Whether the changes between the backups are written every few seconds. `full_interval` must equal `interval`.
+    pub continuous: bool,
 }
 
 impl Client {
@@ -108,16 +138,16 @@ impl Client {
         self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.create(r).await }).await
     }
 
-    /// Lists the backups at `location`, oldest first.
+    /// Lists the backups at `location`, oldest first, and the intervals that a continuous backup adds.
     ///
     /// # Errors
     /// `INVALID` if the URL is malformed or contains credentials, and `STORAGE_UNAVAILABLE` if the storage cannot be
     /// reached. `WRONG_STATE` if it rejects the access, if the nodes do not share the storage or the key, or if the key
     /// does not fit the backups. See also [`Error`].
-    pub async fn backups(&self, location: impl Into<BackupLocation>) -> Result<Vec<v1::Backup>, Error> {
+    pub async fn backups(&self, location: impl Into<BackupLocation>) -> Result<v1::ListBackupsResponse, Error> {
         let BackupLocation { url, key_file } = location.into();
         let request = v1::ListBackupsRequest { url, key_file };
-        Ok(self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.list(r).await }).await?.backups)
+        self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.list(r).await }).await
     }
 
     /// Starts a check of the backups that a restore to `as_of` needs, or of all backups if that is `None`. The job
@@ -147,11 +177,12 @@ impl Client {
         target: RestoreTarget,
         options: RestoreOptions,
     ) -> Result<v1::Job, Error> {
-        let RestoreOptions { as_of, without_localities } = options;
+        let RestoreOptions { as_of, without_localities, follow } = options;
         let BackupLocation { url, key_file } = location.into();
         let (id, target, as_of) = (self.request_id().await?, Some(target.into()), as_of.map(Into::into));
-        let request_id = Some(bytes_of(id));
-        let request = v1::RestoreBackupRequest { request_id, url, as_of, target, key_file, without_localities };
+        let (request_id, follow_delay_ms) = (Some(bytes_of(id)), follow.map(milliseconds));
+        let request =
+            v1::RestoreBackupRequest { request_id, url, as_of, target, key_file, without_localities, follow_delay_ms };
         self.backup_rpc(Deduplicated(id), request, |mut stub, r| async move { stub.restore(r).await }).await
     }
 
@@ -168,6 +199,7 @@ impl Client {
             interval_ms: milliseconds(options.interval),
             full_interval_ms: milliseconds(options.full_interval),
             retention_ms: milliseconds(options.retention),
+            continuous: options.continuous,
         };
         self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.set_schedule(r).await }).await
     }
@@ -189,6 +221,34 @@ impl Client {
     pub async fn backup_schedules(&self) -> Result<Vec<v1::BackupSchedule>, Error> {
         let request = v1::SchedulesRequest {};
         Ok(self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.schedules(r).await }).await?.schedules)
+    }
+
+    /// Describes this cluster's role as a standby, or returns `None` if it is an ordinary cluster.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn standby(&self) -> Result<Option<v1::Standby>, Error> {
+        let request = v1::GetStandbyRequest {};
+        Ok(self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.get_standby(r).await }).await?.standby)
+    }
+
+    /// Makes a standby an ordinary cluster, with the state of one timestamp. Its job succeeds once it is.
+    ///
+    /// # Errors
+    /// `WRONG_STATE` before the first load is complete, for a time that the standby cannot reach, and without `force`
+    /// unless the primary was demoted. See also [`Client::backups`].
+    pub async fn promote(&self, PromoteOptions { force, as_of, latest }: PromoteOptions) -> Result<v1::Standby, Error> {
+        let request = v1::PromoteRequest { force, as_of: as_of.map(Into::into), latest };
+        self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.promote(r).await }).await
+    }
+
+    /// Makes this cluster reject writes, for a switch to its standby. The progress of the job reaches 1 when the
+    /// continuous backups have all changes. The job never finishes; cancel it to accept writes again.
+    ///
+    /// # Errors
+    /// `WRONG_STATE` if there is no continuous backup, or a restore is running. See also [`Error`].
+    pub async fn demote(&self) -> Result<v1::Job, Error> {
+        self.backup_rpc(Idempotent, v1::DemoteRequest {}, |mut stub, r| async move { stub.demote(r).await }).await
     }
 
     /// Calls an RPC of the Backups service with retries.

@@ -18,7 +18,7 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan};
 use tonic::Streaming;
 
-pub use self::backup::{BackupKind, RestoreOptions, RestoreTarget, ScheduleOptions};
+pub use self::backup::{BackupKind, PromoteOptions, RestoreOptions, RestoreTarget, ScheduleOptions};
 pub use self::etcd::EtcdImport;
 pub use self::users::{Access, NewUser};
 use crate::client::Client;

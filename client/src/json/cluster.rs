@@ -115,6 +115,23 @@ pub fn backup_schedule(schedule: &v1::BackupSchedule) -> Value {
         "last_job": schedule.last_job_id,
         "next_run": time(schedule.next_run),
         "overdue": schedule.overdue,
+        "continuous": schedule.lag_ms.is_some(),
+        "continuous_job": schedule.continuous_job_id,
+        "lag_seconds": schedule.lag_ms.map(|lag| lag as f64 / 1000.0),
+    })
+}
+
+/// Describes a standby.
+#[must_use]
+pub fn standby(standby: &v1::Standby) -> Value {
+    json!({
+        "state": standby.state().as_str_name().trim_start_matches("STATE_").to_lowercase(),
+        "url": standby.url,
+        "job": standby.job_id,
+        "applied": standby.applied.map(|at| time(at.wall)),
+        "delay": humantime::format_duration(Duration::from_millis(standby.delay_ms)).to_string(),
+        "lag_seconds": standby.lag_ms as f64 / 1000.0,
+        "promotion": standby.promotion.map(|at| time(at.wall)),
     })
 }
 

@@ -7,7 +7,7 @@ mod placement;
 mod prediction;
 mod txn;
 
-pub use cluster::{backup_schedule, descriptor, event, job, node, setting};
+pub use cluster::{backup_schedule, descriptor, event, job, node, setting, standby};
 pub use placement::{hot_range, placement_status};
 pub use prediction::{layout, prediction};
 pub use txn::transactions;

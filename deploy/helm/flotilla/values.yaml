@@ -53,7 +53,7 @@ nodes:
   # Further options of `flotilla start`, such as --log-format=json.
   args: []
   env: []
-  # A Secret whose keys, such as AWS_ACCESS_KEY_ID, become environment variables, for backups to S3.
+  # A Secret whose keys, such as AWS_ACCESS_KEY_ID, become environment variables, for backups to S3 or Azure.
   backupSecret: ""
   # A ReadWriteMany PersistentVolumeClaim that every node mounts at /backups.
   backupClaim: ""

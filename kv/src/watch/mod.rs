@@ -27,13 +27,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_types::budget::Consumer;
-use flotilla_types::{KeySpan, SubscriptionId, Timestamp};
+use flotilla_types::{Change, KeySpan, SubscriptionId, Timestamp};
 use futures::future::BoxFuture;
 
 pub use self::catch_up::ChangeScan;
 use crate::error::not_empty;
 use crate::state::watch::subscription::{NextStep, Subscription, WatcherId};
-use crate::{Backoff, KvError, Router, WatchBatch, WatchCursor, WatchStats};
+use crate::{Backoff, KvError, RecentChanges, Router, WatchBatch, WatchCursor, WatchStats};
 
 /// Time limit for one request that is made for a watch. A request that fails is retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,6 +101,21 @@ impl Router {
             }
             Ok(watch)
         })
+    }
+
+    /// Waits until `request.up_to` is resolved, and returns the changes of the interval, or `None` if they must be read
+    /// with a [`ChangeScan`]. That happens if this gateway has not collected or kept all of them, and after a restore or
+    /// a recovery. The caller limits the wait.
+    ///
+    /// Unlike a watch, this reads nothing from storage, and cannot make a transaction fail. In return, timestamps are
+    /// resolved [`PASSIVE_LAG`](flotilla_types::PASSIVE_LAG) late, and not while a SERIALIZABLE transaction has an
+    /// intent below them. Needs cluster version 16.
+    pub async fn take_recent_changes(&self, request: RecentChanges) -> Option<Vec<Change>> {
+        let (subscription, id) = self.with_watches(|registry| registry.open_passive(&request));
+        let RecentChanges { span, after, up_to, .. } = request;
+        let (router, cursor, consumer) = (self.clone(), WatchCursor::after(after), Consumer::Node);
+        let watch = Watch { router, subscription, id, span, cursor, previous_values: false, consumer };
+        watch.wait_for(|found| (found.frontier() >= up_to).then(|| found.take(after, up_to))).await
     }
 
     /// Returns the resources that this gateway's watches use.

@@ -157,6 +157,7 @@ rules! {
     "/flotilla.v1.Auth/RotateTokenKey" => Admin,
 
     "/flotilla.v1.Backups/Schedules" => Monitor,
+    "/flotilla.v1.Backups/GetStandby" => Monitor,
     // It makes the node access any URL, with the node's credentials.
     "/flotilla.v1.Backups/List" => Admin,
     "/flotilla.v1.Backups/Create" => Admin,
@@ -164,6 +165,8 @@ rules! {
     "/flotilla.v1.Backups/Restore" => Admin,
     "/flotilla.v1.Backups/SetSchedule" => Admin,
     "/flotilla.v1.Backups/DeleteSchedule" => Admin,
+    "/flotilla.v1.Backups/Promote" => Admin,
+    "/flotilla.v1.Backups/Demote" => Admin,
 
     "/flotilla.v1.Diagnostics/Collect" => Admin,
 

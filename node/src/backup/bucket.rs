@@ -1,7 +1,9 @@
-//! Backups in an S3 bucket. The credentials come from the node's `AWS_*` variables or from its instance role.
+//! Backups in an S3 bucket or an Azure container. The credentials come from the node's `AWS_*` or `AZURE_*` variables,
+//! or from the role of its machine.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_backup::{FileSizes, Storage, StorageError, StorageFuture};
@@ -9,40 +11,72 @@ use flotilla_security::rustls;
 use futures::TryStreamExt as _;
 use hyper::StatusCode;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::{MicrosoftAzure, MicrosoftAzureBuilder};
 use object_store::client::ReqwestConnector;
 use object_store::path::Path;
-use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig};
+use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
+use parking_lot::Mutex;
 
-use super::http::{Checked, found, status_of};
-use super::location::{BucketLocation, parse_endpoint};
+use super::http::{Checked, found, has_code, status_of};
+use super::location::{BucketLocation, Service, parse_endpoint};
 use super::{Failure, bounded, check_file_count, check_file_size};
 
 /// Limits for the retries of one request. A longer outage is left to the job, which shows the error in its status.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A folder of a collection that has few files, so that listing it is a cheap check.
+const LISTED_FOLDER: &str = "probes";
+/// A client is replaced after this time, so that it notices new CA certificates.
+const CLIENT_LIFETIME: Duration = Duration::from_secs(300);
+
+/// What a node remembers between its accesses to buckets.
+#[derive(Default)]
+pub(super) struct Buckets {
+    /// The clients of recent URLs, and when they were built. A continuous backup opens its URL every few seconds.
+    clients: Mutex<BTreeMap<String, (Client, Instant)>>,
+    /// Whether the node has ever obtained credentials.
+    had_credentials: AtomicBool,
+}
+
+#[derive(Clone)]
+enum Client {
+    S3(AmazonS3),
+    Azure(MicrosoftAzure),
+}
+
 pub(super) struct Bucket {
-    client: AmazonS3,
+    client: Box<dyn ObjectStore>,
     prefix: String,
     url: String,
 }
 
-impl Bucket {
+impl Buckets {
     /// Checks that the bucket can be listed, so that a mistake fails the request that would create a job or a schedule.
-    pub(super) async fn open(location: BucketLocation, had_credentials: &AtomicBool) -> Result<Self, StorageError> {
+    pub(super) async fn open(&self, location: BucketLocation) -> Result<Bucket, StorageError> {
         let (url, prefix) = (location.to_string(), location.prefix.clone());
         let connect = async {
-            // Building a client reads the CA certificates from the disk.
-            let client = tokio::task::spawn_blocking(move || build_client(location)).await;
-            let client = client.map_err(|error| Failure::transient(error.to_string()))??;
-            check_credentials(&client, had_credentials).await?;
-            client.list(Some(&prefix.as_str().into())).try_next().await?;
-            Ok(client)
+            self.clients.lock().retain(|_, (_, built)| built.elapsed() < CLIENT_LIFETIME);
+            let known = self.clients.lock().remove(&url);
+            let (client, built) = match known {
+                Some(known) => known,
+                // Building a client reads the CA certificates from the disk.
+                None => {
+                    let client = tokio::task::spawn_blocking(move || build_client(location)).await;
+                    (client.map_err(|error| Failure::transient(error.to_string()))??, Instant::now())
+                }
+            };
+            let store = check_credentials(client.clone(), &self.had_credentials).await?;
+            store.list(Some(&format!("{prefix}/{LISTED_FOLDER}").into())).try_next().await?;
+            self.clients.lock().insert(url.clone(), (client, built));
+            Ok(store)
         };
         let client = bounded("access the backups", &url, connect).await?;
-        Ok(Self { client, prefix, url })
+        Ok(Bucket { client, prefix, url })
     }
+}
 
+impl Bucket {
     fn key(&self, path: &str) -> Path {
         format!("{}/{path}", self.prefix).into()
     }
@@ -57,43 +91,69 @@ impl Bucket {
 }
 
 #[expect(deprecated, reason = "ring is the only TLS provider in this build")]
-fn build_client(location: BucketLocation) -> Result<AmazonS3, Failure> {
+fn build_client(BucketLocation { bucket, endpoint, service, .. }: BucketLocation) -> Result<Client, Failure> {
     // reqwest uses the default provider of the process. An error means that it is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
+    let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    let connector = Checked(ReqwestConnector::default());
+    let region = match service {
+        Service::S3 { region } => region,
+        Service::Azure { account } => {
+            let mut builder = MicrosoftAzureBuilder::from_env().with_account(account).with_container_name(bucket);
+            if let Some(endpoint) = endpoint {
+                builder = builder.with_allow_http(endpoint.starts_with("http:")).with_endpoint(endpoint);
+            }
+            return Ok(Client::Azure(builder.with_http_connector(connector).with_retry(retry).build()?));
+        }
+    };
     let mut builder = AmazonS3Builder::from_env()
-        .with_bucket_name(location.bucket)
-        .with_http_connector(Checked(ReqwestConnector::default()))
-        .with_retry(RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() })
+        .with_bucket_name(bucket)
+        .with_http_connector(connector)
+        .with_retry(retry)
         // Files are deleted one by one, and not all servers support bulk deletion.
         .with_disable_bulk_delete(true);
-    if let Some(region) = location.region {
+    if let Some(region) = region {
         builder = builder.with_region(region);
     }
     let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-    if let Some(endpoint) = location.endpoint.or_else(|| keys.iter().find_map(|key| builder.get_config_value(key))) {
+    if let Some(endpoint) = endpoint.or_else(|| keys.iter().find_map(|key| builder.get_config_value(key))) {
         let invalid = |reason| Failure::permanent(format!("invalid AWS_ENDPOINT_URL: {reason}"));
         let endpoint = parse_endpoint(&endpoint).map_err(invalid)?;
         builder = builder.with_allow_http(endpoint.starts_with("http:"));
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
     }
-    Ok(builder.build()?)
+    Ok(Client::S3(builder.build()?))
 }
 
 /// Fetches the node's credentials. An unreachable metadata service counts as an outage only if it has responded before:
 /// otherwise the machine probably has none.
-async fn check_credentials(client: &AmazonS3, had_credentials: &AtomicBool) -> Result<(), Failure> {
-    let credentials = client.credentials().get_credential().await.map_err(|error| {
+async fn check_credentials(client: Client, had_credentials: &AtomicBool) -> Result<Box<dyn ObjectStore>, Failure> {
+    let lacking = |error: object_store::Error, variables: &str| {
         let Failure { cause, is_transient } = error.into();
-        let advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY on every node, or give the nodes a role";
+        let advice = format!("set {variables} on every node, or give the nodes a role");
         let cause = format!("the node has no access key, and cannot get the credentials of a role ({cause}); {advice}");
         Failure { cause, is_transient: is_transient && had_credentials.load(Ordering::Relaxed) }
-    })?;
+    };
+    let store: Box<dyn ObjectStore> = match client {
+        Client::S3(client) => {
+            let credentials = client.credentials().get_credential().await;
+            let credentials =
+                credentials.map_err(|error| lacking(error, "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"))?;
+            // These two are sent as HTTP headers.
+            if credentials.token.iter().chain([&credentials.key_id]).any(|value| value.contains(char::is_control)) {
+                return Err(Failure::permanent(
+                    "AWS_ACCESS_KEY_ID or AWS_SESSION_TOKEN contains a line break; remove it",
+                ));
+            }
+            Box::new(client)
+        }
+        Client::Azure(client) => {
+            client.credentials().get_credential().await.map_err(|error| lacking(error, "AZURE_STORAGE_ACCOUNT_KEY"))?;
+            Box::new(client)
+        }
+    };
     had_credentials.store(true, Ordering::Relaxed);
-    // These two are sent as HTTP headers.
-    if credentials.token.iter().chain([&credentials.key_id]).any(|value| value.contains(char::is_control)) {
-        return Err(Failure::permanent("AWS_ACCESS_KEY_ID or AWS_SESSION_TOKEN contains a line break; remove it"));
-    }
-    Ok(())
+    Ok(store)
 }
 
 impl Storage for Bucket {
@@ -123,6 +183,7 @@ impl Storage for Bucket {
                 return Ok(());
             };
             match status_of(&error) {
+                _ if has_code(&error, "BlobAlreadyExists") => Ok(()),
                 Some(StatusCode::PRECONDITION_FAILED | StatusCode::NOT_MODIFIED) => Ok(()),
                 // The server has no conditional writes. A backup checks again before it commits.
                 Some(StatusCode::NOT_IMPLEMENTED) => {
@@ -192,7 +253,7 @@ mod tests {
 
     fn bucket(server: FailingServer) -> Bucket {
         let client = builder(server).with_access_key_id("id").with_secret_access_key("key").build().unwrap();
-        Bucket { client, prefix: String::new(), url: "s3://b".to_owned() }
+        Bucket { client: Box::new(client), prefix: String::new(), url: "s3://b".to_owned() }
     }
 
     #[tokio::test]
@@ -233,7 +294,10 @@ mod tests {
     async fn metadata_service_is_retried_only_if_it_has_worked() {
         let client = builder(FailingServer(503, "")).build().unwrap();
         for has_worked in [false, true] {
-            assert_eq!(check_credentials(&client, &has_worked.into()).await.unwrap_err().is_transient, has_worked);
+            assert_eq!(
+                check_credentials(Client::S3(client.clone()), &has_worked.into()).await.unwrap_err().is_transient,
+                has_worked
+            );
         }
     }
 }

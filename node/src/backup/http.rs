@@ -1,4 +1,4 @@
-//! Classifies the failures of requests to S3.
+//! Classifies the failures of requests to S3 and Azure.
 //!
 //! The errors of `object_store` do not expose the HTTP status, and report a missing bucket as a missing file. They also
 //! quote the response, in which S3 may repeat the access key id and the session token. [`Checked`] therefore replaces
@@ -21,10 +21,10 @@ const ERROR_CODE_BYTES_MAX: usize = 64;
 
 /// An unsuccessful HTTP response.
 #[derive(Debug, thiserror::Error)]
-#[error("the server responded with {status} ({})", .code.as_deref().unwrap_or("no S3 error code"))]
+#[error("the server responded with {status} ({})", .code.as_deref().unwrap_or("no error code"))]
 struct ErrorResponse {
     status: StatusCode,
-    /// The S3 error code, such as `NoSuchBucket`.
+    /// The error code, such as `NoSuchBucket`.
     code: Option<String>,
 }
 
@@ -38,11 +38,11 @@ impl ErrorResponse {
     /// Returns what the operator must do, or `None` if a retry may succeed.
     fn advice(&self) -> Option<&'static str> {
         Some(match (self.status.as_u16(), self.code.as_deref().unwrap_or_default()) {
-            (_, "NoSuchBucket") => "create the bucket, or correct its name",
-            (_, "InvalidObjectState") => "retrieve the file from its archival storage class",
+            (_, "NoSuchBucket" | "ContainerNotFound") => "create the bucket, or correct its name",
+            (_, "InvalidObjectState" | "BlobArchived") => "retrieve the file from its archival storage class",
             (507, _) | (_, "QuotaExceeded") => "free some space there, or use another bucket",
             (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken") => {
-                "check the AWS credentials of every node, and their permissions for the bucket"
+                "check the credentials of every node, and their permissions for the bucket"
             }
             (408 | 429 | 500 | 502.., _) | (_, "RequestTimeout" | "IncompleteBody" | "OperationAborted") => {
                 return None;
@@ -97,11 +97,16 @@ pub(super) fn status_of(error: &object_store::Error) -> Option<StatusCode> {
     find_cause::<ErrorResponse>(error).map(|response| response.status)
 }
 
+pub(super) fn has_code(error: &object_store::Error, code: &str) -> bool {
+    find_cause::<ErrorResponse>(error).is_some_and(|response| response.code.as_deref() == Some(code))
+}
+
 /// Converts the error for a missing file to `None`.
 pub(super) fn found<T>(result: object_store::Result<T>) -> Result<Option<T>, Failure> {
-    let is_missing = |response: &ErrorResponse| response.code.as_deref() == Some("NoSuchKey");
     match result {
-        Err(error) if find_cause(&error).is_some_and(is_missing) => Ok(None),
+        // Azure reports a deletion in the body of a successful response.
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        Err(error) if has_code(&error, "NoSuchKey") || has_code(&error, "BlobNotFound") => Ok(None),
         result => Ok(Some(result?)),
     }
 }
@@ -116,7 +121,7 @@ impl From<object_store::Error> for Failure {
             }
             (_, Some(rustls::Error::InvalidMessage(_))) => Some("check that the endpoint supports https"),
             _ if find_cause::<HttpError>(&error).is_some() => None,
-            _ => Some("check the endpoint, and the AWS_* variables of every node"),
+            _ => Some("check the endpoint, and the AWS_* or AZURE_* variables of every node"),
         };
         match advice {
             Some(advice) => Self::permanent(format!("{cause}; {advice}")),

@@ -10,11 +10,12 @@ use url::Url;
 /// The reason why a URL is rejected. It is a constant, so it cannot quote credentials.
 type Rejection = &'static str;
 
-const UNSUPPORTED: Rejection =
-    "expected an absolute directory, nodelocal://NODE_ID/DIRECTORY, or s3://BUCKET/PREFIX[?endpoint=URL&region=REGION]";
+const UNSUPPORTED: Rejection = "expected an absolute directory, nodelocal://NODE_ID/DIRECTORY, s3://BUCKET/PREFIX[?endpoint=URL&region=REGION], \
+     or az://CONTAINER/PREFIX?account=NAME[&endpoint=URL]";
 const NODE_LOCAL: &str = "nodelocal://";
 const CREDENTIALS: Rejection = "it must contain no credentials, and no parameters other than one `endpoint` and one \
-                                `region`; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY on every node instead";
+                                `region` or `account`; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
+                                AZURE_STORAGE_ACCOUNT_KEY, on every node instead";
 
 /// A parsed URL. `Display` prints its canonical form, by which jobs and schedules recognize the same storage.
 #[derive(Debug, PartialEq, Eq)]
@@ -26,14 +27,20 @@ pub(crate) enum Location {
     Bucket(BucketLocation),
 }
 
-/// The parts of an `s3://` URL. None of them needs escaping.
+/// The parts of an `s3://` or `az://` URL. None of them needs escaping.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct BucketLocation {
     pub(super) bucket: String,
     /// Empty, or with a slash before each segment.
     pub(super) prefix: String,
     pub(super) endpoint: Option<String>,
-    pub(super) region: Option<String>,
+    pub(super) service: Service,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Service {
+    S3 { region: Option<String> },
+    Azure { account: String },
 }
 
 impl Location {
@@ -72,7 +79,7 @@ fn parse_url(text: &str) -> Result<Location, Rejection> {
         "file" if url.query().is_none() => {
             directory(&url.to_file_path().map_err(|()| UNSUPPORTED)?).map(Location::Directory)
         }
-        "s3" if url.port().is_none() => bucket(&url).map(Location::Bucket),
+        "s3" | "az" if url.port().is_none() => bucket(&url).map(Location::Bucket),
         _ => Err(UNSUPPORTED),
     }
 }
@@ -86,19 +93,23 @@ fn directory(path: &Path) -> Result<PathBuf, Rejection> {
 }
 
 fn bucket(url: &Url) -> Result<BucketLocation, Rejection> {
-    let (mut endpoint, mut region) = (None, None);
+    let (is_azure, mut endpoint, mut scope) = (url.scheme() == "az", None, None);
     for (parameter, value) in url.query_pairs() {
         match &*parameter {
             "endpoint" if endpoint.is_none() => endpoint = Some(parse_endpoint(&value)?),
-            "region" if region.is_none() => region = Some(name(&value)?.to_owned()),
+            "region" | "account" if scope.is_none() && is_azure == (parameter == "account") => {
+                scope = Some(name(&value)?.to_owned())
+            }
             _ => return Err(CREDENTIALS),
         }
     }
     let bucket = name(url.host_str().ok_or(UNSUPPORTED)?)?.to_owned();
-    Ok(BucketLocation { bucket, prefix: canonical_path(url)?, endpoint, region })
+    let service =
+        if is_azure { Service::Azure { account: scope.ok_or(UNSUPPORTED)? } } else { Service::S3 { region: scope } };
+    Ok(BucketLocation { bucket, prefix: canonical_path(url)?, endpoint, service })
 }
 
-/// Returns the canonical form of the address of an S3 server.
+/// Returns the canonical form of the address of a server.
 pub(super) fn parse_endpoint(text: &str) -> Result<String, Rejection> {
     if text.contains(['@', '?', '#']) {
         return Err(CREDENTIALS);
@@ -116,7 +127,7 @@ fn canonical_path(url: &Url) -> Result<String, Rejection> {
 
 fn name(text: &str) -> Result<&str, Rejection> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
-        return Err("the names in an S3 URL must consist of letters, digits, '-', '_' and '.'");
+        return Err("the names in the URL of a bucket must consist of letters, digits, '-', '_' and '.'");
     }
     Ok(text)
 }
@@ -133,13 +144,14 @@ impl fmt::Display for Location {
 
 impl fmt::Display for BucketLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s3://{}{}", self.bucket, self.prefix)?;
-        match (&self.endpoint, &self.region) {
-            (Some(endpoint), Some(region)) => write!(f, "?endpoint={endpoint}&region={region}"),
-            (Some(endpoint), None) => write!(f, "?endpoint={endpoint}"),
-            (None, Some(region)) => write!(f, "?region={region}"),
-            (None, None) => Ok(()),
-        }
+        let endpoint = ("endpoint", self.endpoint.as_ref());
+        let (scheme, parameters) = match &self.service {
+            Service::S3 { region } => ("s3", [endpoint, ("region", region.as_ref())]),
+            Service::Azure { account } => ("az", [("account", Some(account)), endpoint]),
+        };
+        write!(f, "{scheme}://{}{}", self.bucket, self.prefix)?;
+        let mut given = parameters.into_iter().filter_map(|(name, value)| Some((name, value?))).zip(['?', '&']);
+        given.try_for_each(|((name, value), separator)| write!(f, "{separator}{name}={value}"))
     }
 }
 
@@ -154,6 +166,7 @@ mod tests {
             ("file:///mnt/my%20backups%2541/", "/mnt/my backups%41"),
             ("nodelocal://02/mnt//backups/", "nodelocal://2/mnt/backups"),
             ("s3://b/", "s3://b"),
+            ("az://c//x/?endpoint=http://host:1/a&account=a", "az://c/x?account=a&endpoint=http://host:1/a"),
             ("s3://b//x/y/?region=eu-west-1", "s3://b/x/y?region=eu-west-1"),
             ("s3://b/x?region=r&endpoint=https%3A%2F%2FHost:443/", "s3://b/x?endpoint=https://host&region=r"),
             ("s3://b?endpoint=http://[::1]:8333/s3/", "s3://b?endpoint=http://[::1]:8333/s3"),
@@ -167,6 +180,7 @@ mod tests {
     fn ambiguous_urls_and_credentials_are_rejected() {
         let urls = "backups file:backups file://host/x /a/../b file:///a%0A file:///a?key=secret gs://b/x s3:///x \
                     nodelocal://1 nodelocal:///a nodelocal://secret/a nodelocal://1/a/../b \
+                    az://c az://c?region=r s3://b?account=a az://c?account=a&sig=secret \
                     s3://host:9000/b s3://b?endpoint=host:9000 s3://b?region=a&region=b s3://b?region=a/b \
                     s3://id:secret@b/x s3://id:/secret@b/x s3://b/x?AWS_SECRET_ACCESS_KEY=secret s3://b/x&key=secret \
                     s3://b/x#secret s3://b?endpoint=http://id:secret%40host s3://b?endpoint=http://host/?key=secret";

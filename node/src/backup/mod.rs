@@ -1,4 +1,4 @@
-//! Connects [`flotilla_backup`] to directories, S3 buckets and key files, and runs its requests on the thread of the
+//! Connects [`flotilla_backup`] to directories, buckets and key files, and runs its requests on the thread of the
 //! jobs.
 //!
 //! Every access to a storage is limited in time and size. A failure is [`StorageError::Transient`] if it can end
@@ -15,7 +15,6 @@ mod remote;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use flotilla_backup::{
@@ -33,7 +32,7 @@ use tokio::task::JoinError;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::bucket::Bucket;
+use self::bucket::Buckets;
 use self::directory::Directory;
 pub(crate) use self::location::Location;
 pub(crate) use self::peer_service::peer_service;
@@ -74,7 +73,7 @@ impl NodeBackups {
         let disk_threads = Arc::new(Semaphore::new(DISK_THREADS_MAX));
         let (node, peers) = (events.node(), Arc::clone(peers));
         let task_client = Arc::new(TaskClient { node, peers: Arc::clone(&peers) });
-        let provider = Arc::new(Provider { node, peers, disk_threads, had_credentials: AtomicBool::new(false) });
+        let provider = Arc::new(Provider { node, peers, disk_threads, buckets: Buckets::default() });
         let services = BackupServices {
             storage: Arc::clone(&provider) as _,
             peers: task_client,
@@ -99,8 +98,7 @@ struct Provider {
     node: NodeId,
     peers: Arc<Peers>,
     disk_threads: Arc<Semaphore>,
-    /// Whether this node has ever obtained credentials for S3.
-    had_credentials: AtomicBool,
+    buckets: Buckets,
 }
 
 impl StorageProvider for Provider {
@@ -115,7 +113,7 @@ impl StorageProvider for Provider {
                 Location::Directory(root) | Location::NodeLocal(_, root) => {
                     Arc::new(Directory::open(root, url, Arc::clone(&self.disk_threads)).await?)
                 }
-                Location::Bucket(location) => Arc::new(Bucket::open(location, &self.had_credentials).await?),
+                Location::Bucket(location) => Arc::new(self.buckets.open(location).await?),
             };
             Ok(storage)
         })

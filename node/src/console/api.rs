@@ -190,7 +190,8 @@ async fn list_tables(State(console): ConsoleState, uri: Uri) -> Json {
 async fn backups(State(console): ConsoleState) -> Json {
     let (schedules, jobs) =
         join(console.sources.schedules(Reader::Request), console.sources.jobs(Reader::Request)).await;
-    Json(json!({ "schedules": schedules.to_json(Value::clone), "jobs": jobs.to_json(Value::clone) }))
+    let (standby, schedules) = (schedules.to_json(|it| it.1.clone()), schedules.to_json(|it| it.0.clone()));
+    Json(json!({ "schedules": schedules, "standby": standby, "jobs": jobs.to_json(Value::clone) }))
 }
 
 async fn jobs(State(console): ConsoleState) -> Json {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_backup::read_schedules;
+use flotilla_backup::{read_schedules, read_standby};
 use flotilla_client::json;
 use flotilla_placement::ListedRange;
 use flotilla_proto::internal::DriverSummaryResponse;
@@ -35,7 +35,7 @@ pub(super) struct Sources {
     events: Cache<Value>,
     jobs: Cache<Value>,
     settings: Cache<Value>,
-    schedules: Cache<Value>,
+    schedules: Cache<(Value, Value)>,
     etcd_keyspaces: Cache<Vec<String>>,
     local_ranges: Cache<Vec<ListedRange>>,
 }
@@ -122,11 +122,14 @@ impl Sources {
         self.settings.get(reader, read).await
     }
 
-    pub(super) async fn schedules(&self, reader: Reader) -> Known<Value> {
+    /// Returns the schedules, and the cluster's role as a standby.
+    pub(super) async fn schedules(&self, reader: Reader) -> Known<(Value, Value)> {
         let read = self.read(|system, deadline| async move {
             let (schedules, now) = (read_schedules(&system.router, deadline).await?, records::now(&system.router));
             let schedules = schedules.into_iter().map(|(name, schedule)| messages::schedule(name, schedule, now));
-            Ok(schedules.map(|schedule| json::backup_schedule(&schedule)).collect())
+            let standby =
+                read_standby(&system.router, deadline).await?.map(|it| json::standby(&messages::standby(it, now)));
+            Ok((schedules.map(|schedule| json::backup_schedule(&schedule)).collect(), standby.into()))
         });
         self.schedules.get(reader, read).await
     }

@@ -154,7 +154,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         KvError::GenerationMismatch { .. } => Reason::RangeChanged,
         KvError::Diverged { .. } => Reason::Diverged,
         KvError::DataLoss { .. } => Reason::DataLoss,
-        KvError::Offline { .. } => Reason::RangeOffline,
+        KvError::Offline { .. } | KvError::ReadOnly { .. } => Reason::RangeOffline,
         KvError::TooManyProtections { .. } => Reason::TooManyProtections,
         KvError::NoSuchProtection { .. } => Reason::ProtectionNotFound,
         KvError::NoSuchRange { .. } => Reason::RangeNotFound,

@@ -121,6 +121,7 @@ async fn roles_permit_exactly_their_rpcs() {
     let status = "Admin/Protections Admin/Ranges Nodes/CanStop Nodes/Remaining Placement/HotRanges Placement/Policies \
                   Placement/Status Placement/WhatIf System/Events System/GetJob System/Jobs System/Settings \
                   System/SettingsHistory System/VersionStatus Backups/Schedules EtcdKeyspaces/List \
+                  Backups/GetStandby \
                   Admin/DescribeKeys";
     let for_monitor: BTreeSet<_> = status.split(' ').chain(FOR_ANY_USER).map(str::to_owned).collect();
     assert_eq!(permitted(&cluster, "watcher").await, for_monitor);

@@ -25,9 +25,10 @@ impl TryFrom<wire::BulkStep> for BulkOp {
 
     fn try_from(step: wire::BulkStep) -> Result<Self, WireError> {
         Ok(match required(step.op, "a bulk operation")? {
-            Op::Load(Load { rows, as_of }) => {
-                Self::Load { rows: rows_in(rows)?.into(), as_of: required(as_of, "a load's timestamp")?.into() }
-            }
+            Op::Load(Load { rows, as_of }) => Self::Load {
+                rows: rows_in(rows, |value, _| value)?.into(),
+                as_of: required(as_of, "a load's timestamp")?.into(),
+            },
             Op::Clear(Clear { span, unused_since }) => Self::Clear {
                 span: span_in(required(span, "the span to clear")?)?,
                 unused_since: required(unused_since, "the timestamp of the span to clear")?.into(),

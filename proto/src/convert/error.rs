@@ -75,6 +75,7 @@ impl From<RangeError> for wire::RangeError {
                 Self { range_id: range.0, store_id: store.0, text: cause, ..of(Kind::Diverged) }
             }
             RangeError::Offline { range, job } => Self { range_id: range.0, job_id: job, ..of(Kind::Offline) },
+            RangeError::ReadOnly { job } => Self { job_id: job, ..of(Kind::ReadOnly) },
             RangeError::Txn(rejection) => txn::rejection_out(rejection),
             RangeError::Invalid { message } => Self { text: message, ..of(Kind::Invalid) },
         }
@@ -132,6 +133,7 @@ impl TryFrom<wire::RangeError> for RangeError {
             Kind::Diverged if store.0 == 0 => Self::Diverged { range },
             Kind::Diverged => Self::DataLoss { range, store, cause: error.text },
             Kind::Offline => Self::Offline { range, job: error.job_id },
+            Kind::ReadOnly => Self::ReadOnly { job: error.job_id },
             Kind::Invalid => Self::Invalid { message: error.text },
             Kind::Unspecified => return Err(WireError::new("an error has no kind")),
             // `txn::rejection_in` has handled these kinds above.

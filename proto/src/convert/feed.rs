@@ -59,7 +59,8 @@ impl TryFrom<wire::FeedRequest> for FeedRequest {
 
 fn update_out((subscription, update): &(SubscriptionId, FeedUpdate)) -> wire::FeedUpdate {
     let update = match update {
-        FeedUpdate::Add { segment, range, span } => Update::Add(Add {
+        FeedUpdate::Add { segment, range, span, is_passive } => Update::Add(Add {
+            is_passive: *is_passive,
             segment_id: segment.0,
             range_id: range.0,
             start: key_out(&span.start),
@@ -73,9 +74,12 @@ fn update_out((subscription, update): &(SubscriptionId, FeedUpdate)) -> wire::Fe
 
 fn update_in(message: wire::FeedUpdate) -> Result<(SubscriptionId, FeedUpdate), WireError> {
     let update = match required(message.update, "a feed update's content")? {
-        Update::Add(Add { segment_id, range_id, start, end }) => {
-            FeedUpdate::Add { segment: SegmentId(segment_id), range: RangeId(range_id), span: span_in(start, end)? }
-        }
+        Update::Add(Add { segment_id, range_id, start, end, is_passive }) => FeedUpdate::Add {
+            segment: SegmentId(segment_id),
+            range: RangeId(range_id),
+            span: span_in(start, end)?,
+            is_passive,
+        },
         Update::Resolve(timestamp) => FeedUpdate::Resolve(timestamp.into()),
         Update::Remove(Remove {}) => FeedUpdate::Remove,
     };

@@ -10,15 +10,23 @@ use crate::internal::restore_step::{Load, Op, Phase, Row, SetPhase, Span};
 
 pub(super) fn step_out(job: u64, op: &RestoreOp) -> wire::RestoreStep {
     let op = match op {
-        RestoreOp::SetPhase { key, span, phase } => {
+        RestoreOp::SetPhase { key, span, phase, step } => {
             let phase = match phase {
                 RestorePhase::Loading => Phase::Loading,
                 RestorePhase::Clearing => Phase::Clearing,
+                RestorePhase::ReadOnly => Phase::ReadOnly,
                 RestorePhase::Ended => Phase::Ended,
             };
-            Op::SetPhase(SetPhase { key: key_out(key), span: Some(span_out(span)), phase: phase.into() })
+            Op::SetPhase(SetPhase { key: key_out(key), span: Some(span_out(span)), phase: phase.into(), step: *step })
         }
-        RestoreOp::Load(rows) => Op::Load(Load { rows: rows_out(rows) }),
+        RestoreOp::Load { rows, step } => {
+            let row = |(key, value): &(Key, Option<Bytes>)| Row {
+                key: key_out(key),
+                value: value.clone().unwrap_or_default(),
+                is_deleted: value.is_none(),
+            };
+            Op::Load(Load { rows: rows.iter().map(row).collect(), step: *step })
+        }
         RestoreOp::FirstRow(span) => Op::FirstRow(span_out(span)),
         RestoreOp::Clear(span) => Op::Clear(span_out(span)),
     };
@@ -31,16 +39,23 @@ pub(super) fn step_in(step: wire::RestoreStep) -> Result<Command, WireError> {
             let phase = match set.phase() {
                 Phase::Loading => RestorePhase::Loading,
                 Phase::Clearing => RestorePhase::Clearing,
+                Phase::ReadOnly => RestorePhase::ReadOnly,
                 Phase::Ended => RestorePhase::Ended,
                 Phase::Unspecified => return Err(WireError::new("a restore has no phase")),
             };
+            if set.step > 0 && phase != RestorePhase::Loading {
+                return Err(WireError::new("a restore has a step in a phase without steps"));
+            }
             RestoreOp::SetPhase {
                 key: key_in(set.key)?,
                 span: span_in(required(set.span, "a restore's span")?)?,
                 phase,
+                step: set.step,
             }
         }
-        Op::Load(load) => RestoreOp::Load(rows_in(load.rows)?),
+        Op::Load(Load { rows, step }) => {
+            RestoreOp::Load { rows: rows_in(rows, |value, is_deleted| (!is_deleted).then_some(value))?, step }
+        }
         Op::FirstRow(span) => RestoreOp::FirstRow(span_in(span)?),
         Op::Clear(span) => RestoreOp::Clear(span_in(span)?),
     };
@@ -48,11 +63,12 @@ pub(super) fn step_in(step: wire::RestoreStep) -> Result<Command, WireError> {
 }
 
 pub(super) fn rows_out(rows: &[(Key, Bytes)]) -> Vec<Row> {
-    rows.iter().map(|(key, value)| Row { key: key_out(key), value: value.clone() }).collect()
+    rows.iter().map(|(key, value)| Row { key: key_out(key), value: value.clone(), is_deleted: false }).collect()
 }
 
-pub(super) fn rows_in(rows: Vec<Row>) -> Result<Vec<(Key, Bytes)>, WireError> {
-    let rows = rows.into_iter().map(|row| Ok((key_in(row.key)?, row.value)));
+/// `value` gets the value of each row, and whether the row is marked as deleted.
+pub(super) fn rows_in<T>(rows: Vec<Row>, value: fn(Bytes, bool) -> T) -> Result<Vec<(Key, T)>, WireError> {
+    let rows = rows.into_iter().map(|row| Ok((key_in(row.key)?, value(row.value, row.is_deleted))));
     let rows = rows.collect::<Result<Vec<_>, WireError>>()?;
     // A range latches the span from the first key to the last before it looks at the rows.
     if !rows.is_sorted_by(|a, b| a.0 < b.0) {
@@ -76,8 +92,12 @@ mod tests {
     #[test]
     fn unsorted_and_repeated_rows_are_rejected() {
         for (keys, is_valid) in [([1, 2], true), ([2, 1], false), ([1, 1], false)] {
-            let rows = keys.map(|key| (Key::new(vec![0x10, key]), Bytes::new()));
-            assert_eq!(step_in(step_out(7, &RestoreOp::Load(rows.to_vec()))).is_ok(), is_valid, "{keys:?}");
+            let rows = keys.map(|key| (Key::new(vec![0x10, key]), None));
+            assert_eq!(
+                step_in(step_out(7, &RestoreOp::Load { rows: rows.to_vec(), step: 0 })).is_ok(),
+                is_valid,
+                "{keys:?}"
+            );
         }
     }
 }

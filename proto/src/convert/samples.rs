@@ -109,14 +109,19 @@ fn bulk_replies() -> [BulkReply; 3] {
     [loaded, BulkReply::Cleared, BulkReply::NotCleared { due: at(5) }]
 }
 
-fn restore_ops() -> [RestoreOp; 6] {
+fn restore_ops() -> [RestoreOp; 8] {
     let span = KeySpan { start: key(1), end: key(9) };
-    let set = |phase| RestoreOp::SetPhase { key: key(2), span: span.clone(), phase };
+    let set = |phase| RestoreOp::SetPhase { key: key(2), span: span.clone(), phase, step: 0 };
     [
         set(RestorePhase::Loading),
         set(RestorePhase::Clearing),
         set(RestorePhase::Ended),
-        RestoreOp::Load(vec![(key(1), Bytes::new()), (key(2), Bytes::from_static(b"value"))]),
+        set(RestorePhase::ReadOnly),
+        RestoreOp::SetPhase { key: key(2), span: span.clone(), phase: RestorePhase::Loading, step: 3 },
+        RestoreOp::Load {
+            rows: vec![(key(1), Some(Bytes::new())), (key(2), Some(Bytes::from_static(b"value"))), (key(3), None)],
+            step: 3,
+        },
         RestoreOp::FirstRow(span.clone()),
         RestoreOp::Clear(span),
     ]
@@ -124,7 +129,7 @@ fn restore_ops() -> [RestoreOp; 6] {
 
 fn feed_requests() -> [FeedRequest; 3] {
     let (feed, span) = (RequestId([7; 16]), KeySpan { start: key(1), end: key(9) });
-    let add = FeedUpdate::Add { segment: SegmentId(2), range: RangeId(3), span: span.clone() };
+    let add = FeedUpdate::Add { segment: SegmentId(2), range: RangeId(3), span: span.clone(), is_passive: true };
     let updates = [add, FeedUpdate::Resolve(at(4)), FeedUpdate::Remove].map(|update| (SubscriptionId(1), update));
     [
         FeedRequest::Changes(ChangesRequest { span, after: at(1), up_to: at(3), start_up_to: at(2), bytes_max: 9 }),
@@ -202,6 +207,7 @@ pub(super) fn errors() -> impl Iterator<Item = RangeError> {
         RangeError::NoReadLease { range, leader: Some(StoreId(2)), term: Term(7), holders: vec![StoreId(3)] },
         RangeError::NotReady { range, reason: "a merge is in progress".into() },
         RangeError::Offline { range, job: 7 },
+        RangeError::ReadOnly { job: 7 },
         RangeError::Invalid { message: reason },
     ]
     .into_iter()

@@ -80,10 +80,7 @@ pub(crate) fn commands() -> Vec<Command> {
         Command::SetSplitExpiry { generation, expiry: SplitExpiry::NEVER },
         Command::SetReadLeaseHolders { stores: [StoreId(1), StoreId(3)].into() },
         Command::SetSuccessors { stores: [StoreId(3), StoreId(1)].into() },
-        Command::SetRestoreState {
-            state: RestoreState { job: 7, phase: RestorePhase::Clearing },
-            at: Timestamp::from_wall(9),
-        },
+        Command::SetRestoreState { state: RestoreState::new(7, RestorePhase::Clearing), at: Timestamp::from_wall(9) },
         Command::ClearVersions { span: KeySpan::prefix(keys::user(b"a")) },
         Command::Close { at: timestamp },
     ]

@@ -7,7 +7,9 @@
 use bytes::Bytes;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc;
-use flotilla_types::{Key, RangeError, RangeReply, Reply, RestoreOp, Timestamp, WriteResult};
+use flotilla_types::{
+    Key, KeySpan, LockRecord, RangeError, RangeReply, Reply, RestoreOp, ScanResult, Strength, Timestamp, WriteResult,
+};
 
 use super::outcome::{EvalError, Evaluated};
 use super::txn::conflicts;
@@ -31,7 +33,7 @@ pub(crate) fn evaluate(
         return Ok(Evaluated::Blocked(blockers));
     }
     match op {
-        RestoreOp::Load(rows) => load(locks.reader, rows, floor, newest),
+        RestoreOp::Load { rows, .. } => load(locks.reader, rows, floor, newest),
         RestoreOp::FirstRow(_) => {
             let reply = Reply::Scan(super::scan_newest(locks.reader, &span, 1)?);
             Ok(Evaluated::Respond(RangeReply::new(floor, reply)))
@@ -44,11 +46,26 @@ pub(crate) fn evaluate(
     }
 }
 
+/// Waits for the intents in the first page of `span`, whose range is read-only. Other locks lead to no write, and a
+/// session can hold them for ever.
+pub(crate) fn await_intents(locks: LockView<'_>, span: &KeySpan, now: Timestamp) -> Result<Evaluated, EvalError> {
+    let mut page = ScanResult::default();
+    let conflict = |key: &Key, lock: &LockRecord| {
+        conflicts::blocking_lock(key, lock, None, Strength::Exclusive).filter(|_| lock.is_intent())
+    };
+    let blockers = conflicts::in_span(locks, span, false, &mut page, conflict)?;
+    Ok(if blockers.is_empty() {
+        Evaluated::Respond(RangeReply::new(now, Reply::Scan(page)))
+    } else {
+        Evaluated::Blocked(blockers)
+    })
+}
+
 /// Writes `rows` above all versions of their keys. An MVCC tombstone from a leader whose clock was ahead could
 /// otherwise hide a row.
 fn load(
     reader: &dyn Reader,
-    rows: &[(Key, Bytes)],
+    rows: &[(Key, Option<Bytes>)],
     floor: Timestamp,
     newest: Option<Timestamp>,
 ) -> Result<Evaluated, EvalError> {
@@ -58,12 +75,11 @@ fn load(
         return Err(RangeError::Invalid { message }.into());
     }
     let newest = newest.map_or_else(|| read_newest(reader, rows), Ok)?;
-    let changes = rows.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
-    Ok(super::propose(floor.max(newest.next()), changes, WriteResult::Done))
+    Ok(super::propose(floor.max(newest.next()), rows.to_vec(), WriteResult::Done))
 }
 
 /// Returns the highest timestamp at which a key of `rows` has a version, or zero if none has one.
-fn read_newest(reader: &dyn Reader, rows: &[(Key, Bytes)]) -> Result<Timestamp, EvalError> {
+fn read_newest(reader: &dyn Reader, rows: &[(Key, Option<Bytes>)]) -> Result<Timestamp, EvalError> {
     rows.iter().try_fold(Timestamp::ZERO, |newest, (key, _)| {
         Ok(mvcc::newest(reader, key)?.map_or(newest, |version| newest.max(version.timestamp)))
     })

@@ -28,15 +28,15 @@ impl Footprint {
         match command {
             Command::Write { write, .. } => footprint.add_write(write),
             Command::Txn { op, .. } if op.locks() => footprint.add_txn_op(op),
-            Command::Restore { op: RestoreOp::Load(rows), .. } => footprint.add_rows(rows),
-            Command::Bulk(BulkOp::Load { rows, .. }) => footprint.add_rows(rows),
+            Command::Restore { op: RestoreOp::Load { rows, .. }, .. } => {
+                rows.iter().for_each(|(key, value)| footprint.add(key, length(value), 1))
+            }
+            Command::Bulk(BulkOp::Load { rows, .. }) => {
+                rows.iter().for_each(|(key, value)| footprint.add(key, Some(value.len()), 1))
+            }
             _ => {}
         }
         footprint
-    }
-
-    fn add_rows(&mut self, rows: &[(Key, Bytes)]) {
-        rows.iter().for_each(|(key, value)| self.add(key, Some(value.len()), 1));
     }
 
     fn add_write(&mut self, write: &Write) {

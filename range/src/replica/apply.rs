@@ -13,8 +13,8 @@ use flotilla_storage::state::{
     Applied, LeaseState, MergeState, Replacements, Thresholds, encode_replica_id, encode_store_list,
 };
 use flotilla_types::{
-    CheckId, Key, KeySpan, LogIndex, RangeDescriptor, RangeError, RangeId, ReplicaId, RequestId, RestoreState, StoreId,
-    Term, Timestamp, TxnId, TxnRecord,
+    CheckId, Key, KeySpan, LogIndex, RangeDescriptor, RangeError, RangeId, ReplicaId, RequestId, RestorePhase,
+    RestoreState, StoreId, Term, Timestamp, TxnId, TxnRecord,
 };
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
@@ -459,10 +459,13 @@ impl RangeState {
             }
             Command::SetRestoreState { state, at } => {
                 let replacements = self.replacements.get_or_insert_default();
-                replacements.restore = Some(state);
-                replacements.history_start = replacements.history_start.max(at);
+                // A range keeps its data while it is read-only.
+                let phases = [Some(state), replacements.restore.replace(state)].map(|it| it.map(|it| it.phase));
+                if !phases.contains(&Some(RestorePhase::ReadOnly)) {
+                    replacements.history_start = replacements.history_start.max(at);
+                    outcome.history_reset = true;
+                }
                 batch.put(keys::range_record(self.descriptor.range, RangeRecord::Replacements), replacements.encode());
-                outcome.history_reset = true;
             }
             Command::ClearVersions { span } => {
                 let (start, end) = keys::version_span(&span);

@@ -25,7 +25,7 @@ pub(crate) async fn release(env: &Environment, jobs: &Jobs, range: RangeId, job:
     if jobs.unfinished(env.deadline()).await?.iter().any(|running| running.id.0 == job) {
         return Ok(None);
     }
-    let (router, ended) = (&env.router, RestoreState { job, phase: RestorePhase::Ended });
+    let (router, ended) = (&env.router, RestoreState::new(job, RestorePhase::Ended));
     let start = router.range(range, env.deadline()).await?.span.start;
     let mut key = start.clone();
     while let Err(KvError::Offline { range, job: owner }) = router.get(key.clone(), env.deadline()).await

@@ -26,25 +26,37 @@ pub(crate) struct RestoredKeyspace {
     pub(crate) head: RestoredHead,
 }
 
+pub(crate) fn is_in_log(key: &Key) -> bool {
+    keys::etcd_parts(key).is_some_and(|(_, row)| row >= keys::ETCD_LOG)
+}
+
 pub(crate) fn parse_name(name: &str) -> Result<KeyspaceName> {
     name.parse().map_err(SystemError::Invalid)
 }
 
-/// Returns the keyspaces of `target` in key order, and a note for each that is left out. `incomplete` holds the spans
-/// that another restore was loading.
+/// The keyspaces of a backup that a restore concerns.
+#[derive(Default)]
+pub(crate) struct Keyspaces {
+    /// In key order.
+    pub(crate) restored: Vec<RestoredKeyspace>,
+    /// The spans of those that are left out, and a note for each.
+    pub(crate) omitted: Vec<(KeySpan, String)>,
+}
+
+/// Returns the keyspaces of `target`. `incomplete` holds the spans that another restore was loading.
 pub(crate) async fn find_restored(
     view: &BackupView,
     target: &RestoreTarget,
     incomplete: &[KeySpan],
-) -> Result<(Vec<RestoredKeyspace>, Vec<String>)> {
+) -> Result<Keyspaces> {
     let (mut rest, only) = match target {
         RestoreTarget::Cluster => (SPAN, None),
         RestoreTarget::EtcdKeyspace { name, new_name } => {
             (parse_name(name)?.span(), Some(parse_name(new_name.as_ref().unwrap_or(name))?))
         }
-        _ => return Ok((Vec::new(), Vec::new())),
+        _ => return Ok(Keyspaces::default()),
     };
-    let (mut found, mut notes) = (Vec::new(), Vec::new());
+    let (mut found, mut omitted) = (Vec::new(), Vec::new());
     while rest.start < rest.end
         && let Some(row) = view.reader(rest.clone(), MERGE_BYTES).next().await?
         && let Some(source) = KeyspaceName::of_row(&row.key)
@@ -64,7 +76,9 @@ pub(crate) async fn find_restored(
             (Ok(head), _) => {
                 found.push(RestoredKeyspace { destination: only.as_ref().unwrap_or(&source).clone(), source, head });
             }
-            (Err(reason), None) => notes.push(format!("etcd keyspace {source} was left out because {reason}")),
+            (Err(reason), None) => {
+                omitted.push((source.span(), format!("etcd keyspace {source} was left out because {reason}")))
+            }
             (Err(reason), Some(_)) => {
                 return Err(SystemError::Rejected(format!(
                     "etcd keyspace {source} cannot be restored because {reason}: use --as-of with another time"
@@ -79,13 +93,17 @@ pub(crate) async fn find_restored(
                 .to_owned(),
         ));
     }
-    Ok((found, notes))
+    Ok(Keyspaces { restored: found, omitted })
 }
 
 /// Resets the logs of the keyspaces among the `destinations` of a restore, which must be online. Returns notes.
 pub(crate) async fn reset_restored(env: &Environment, destinations: &[KeySpan]) -> Result<Vec<String>> {
     let mut notes = Vec::new();
-    for name in destinations.iter().filter_map(|span| KeyspaceName::of_row(&span.start)) {
+    let mut names: Vec<_> = destinations.iter().filter_map(|span| KeyspaceName::of_row(&span.start)).collect();
+    if destinations.contains(&SPAN) {
+        names = flotilla_etcd::keyspaces(&env.router, env.deadline()).await.map_err(|error| job_error(&error))?;
+    }
+    for name in names {
         let note = loop {
             match reset_step(env, &name).await? {
                 Ok(ResetStatus::Running) => {}

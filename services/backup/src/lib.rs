@@ -8,6 +8,8 @@
 //! |---|---|
 //! | `service` | [`Backups`], the entry point |
 //! | `create`, `restore`, `verify` | the three kinds of job; `payload` has their arguments |
+//! | `continuous` | the job that writes the changes between backups every few seconds |
+//! | `standby` | the record and the promotion of a cluster whose restore follows a continuous backup |
 //! | `tasks` | the parts of a backup or a restore that any node runs, and their distribution over the nodes |
 //! | `repair` | the job that repairs everything except SQL after a recovery from a lost quorum |
 //! | `etcd` | what these jobs do differently for the keyspaces of the etcd API |
@@ -29,6 +31,7 @@
 mod abandoned;
 mod access;
 mod collection;
+mod continuous;
 mod create;
 mod encryption;
 mod environment;
@@ -42,11 +45,12 @@ mod restore;
 mod schedule;
 mod service;
 mod sql;
+mod standby;
 mod storage;
 mod tasks;
 mod verify;
 
-pub use collection::{BackupId, Manifest, is_collection_path, observe};
+pub use collection::{BackupId, LogExtent, Manifest, is_collection_path, observe};
 pub use encryption::{BackupKey, KeyId};
 pub use environment::{BackupConfig, BackupServices};
 pub use flotilla_types::BackupLocation;
@@ -54,7 +58,8 @@ pub use payload::{RestoreOptions, RestoreTarget};
 pub use peers::BackupPeers;
 pub use schedule::{Schedule, ScheduleOptions, Schedules, read as read_schedules};
 pub use service::Backups;
-pub use sql::{PrefixRewrite, SqlCatalog, SqlPlan, SqlSource, TableName};
+pub use sql::{PrefixRewrite, SqlCatalog, SqlLayout, SqlPlan, SqlScope, SqlSource, TableName};
+pub use standby::{PromoteOptions, Standby, StandbyState, read as read_standby};
 pub use storage::{FileSizes, Observation, Storage, StorageError, StorageFuture, StorageProvider};
 
 type Result<T> = std::result::Result<T, flotilla_system::SystemError>;

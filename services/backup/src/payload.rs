@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::{BackupId, BackupLocation, PrefixRewrite, Result, TableName};
 
 pub(crate) const BACKUP: &str = "backup";
+pub(crate) const LOG: &str = "continuous_backup";
+pub(crate) const DEMOTE: &str = "demote";
 pub(crate) const RESTORE: &str = "restore";
 pub(crate) const VERIFY: &str = "verify_backup";
 
@@ -45,6 +47,9 @@ pub(crate) enum BackupMode {
     Scheduled {
         name: String,
         full_after: Duration,
+        /// Whether the schedule is continuous. Its backups are then full, and leave the history to the log.
+        #[serde(default)]
+        has_log: bool,
     },
 }
 
@@ -55,6 +60,15 @@ pub enum RestoreTarget {
     Cluster,
     /// One SQL table with its indexes, sequences and placement policy.
     Table(TableName),
+    /// Several SQL tables of one database, with the foreign keys between them. Needs cluster version 16.
+    Tables(Vec<TableName>),
+    /// One SQL database with all of its objects. Needs cluster version 16.
+    Database {
+        /// The name in the backup, quoted as in SQL.
+        name: String,
+        /// The name of the restored database, if it differs.
+        new_name: Option<String>,
+    },
     /// A span of application keys.
     Span(KeySpan),
     /// The application keys that have one prefix, under another.
@@ -71,7 +85,7 @@ pub enum RestoreTarget {
 impl RestoreTarget {
     /// Returns whether the target can have keys that belong to coordination sessions.
     pub(crate) const fn has_session_keys(&self) -> bool {
-        !matches!(self, Self::Table(_) | Self::EtcdKeyspace { .. })
+        !matches!(self, Self::Table(_) | Self::Tables(_) | Self::Database { .. } | Self::EtcdKeyspace { .. })
     }
 }
 
@@ -81,6 +95,9 @@ impl fmt::Display for RestoreTarget {
             Self::Cluster => f.write_str("the cluster"),
             Self::Table(TableName { name, new_name: None }) => write!(f, "table {name}"),
             Self::Table(TableName { name, new_name: Some(new_name) }) => write!(f, "table {name} into {new_name}"),
+            Self::Tables(tables) => write!(f, "{} tables", tables.len()),
+            Self::Database { name, new_name: None } => write!(f, "database {name}"),
+            Self::Database { name, new_name: Some(new_name) } => write!(f, "database {name} into {new_name}"),
             Self::Span(span) => write!(f, "span {span}"),
             Self::RenamedPrefix(PrefixRewrite { from, to }) => write!(f, "prefix {from} into {to}"),
             Self::EtcdKeyspace { name, new_name: None } => write!(f, "etcd keyspace {name}"),
@@ -92,11 +109,14 @@ impl fmt::Display for RestoreTarget {
 /// The optional arguments of a restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
-    /// The time to restore, or `None` for the end of the newest backup.
+    /// The time to restore, or `None` for the newest one.
     pub as_of: Option<Timestamp>,
     /// Whether to leave out the regions of SQL databases and the localities of tables. Otherwise the restore fails if
     /// the cluster cannot satisfy them.
     pub without_localities: bool,
+    /// Makes the cluster a standby that stays this far behind the clock. Needs [`RestoreTarget::Cluster`], no `as_of`,
+    /// and cluster version 16.
+    pub follow: Option<Duration>,
 }
 
 /// The arguments of a restore.
@@ -106,7 +126,10 @@ pub(crate) struct RestoreWork {
     pub(crate) without_localities: bool,
     /// The id of the collection in which the request found `backup`.
     pub(crate) collection: String,
-    /// The backup that covers `as_of`.
+    /// See [`RestoreOptions::follow`].
+    #[serde(default)]
+    pub(crate) follow: Option<Duration>,
+    /// The backup that covers `as_of`, or from which the log leads there.
     pub(crate) backup: BackupId,
     #[serde(with = "TimestampFields")]
     pub(crate) as_of: Timestamp,
@@ -125,12 +148,15 @@ pub(crate) struct VerifyWork {
     /// The id of the collection in which the request found the backups.
     pub(crate) collection: String,
     pub(crate) scope: VerifyScope,
+    /// The time up to which the log is checked as well, for [`VerifyScope::Chain`].
+    #[serde(default)]
+    pub(crate) as_of: Option<Timestamp>,
 }
 
 /// The backups to verify.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum VerifyScope {
-    /// This backup and all older ones.
+    /// This backup, all older ones, and the log.
     UpTo(BackupId),
     /// This backup and those that it builds on.
     Chain(BackupId),

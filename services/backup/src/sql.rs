@@ -1,12 +1,13 @@
 //! The part of a restore that depends on the SQL catalog. `sql-lite` implements it.
 //!
-//! Restored objects always get new ids. Their rows are therefore loaded into keys that nothing refers to, and become
-//! visible together when their descriptors are published.
+//! Restored objects get new ids, or in a standby ids that the cluster has never used. Their rows are therefore loaded
+//! into keys that nothing refers to, and become visible together when their descriptors are published.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use flotilla_system::SystemError;
-use flotilla_system::jobs::{JobId, Jobs};
+use flotilla_system::jobs::{JobContext, JobId, Jobs};
 use flotilla_system::repair::Step;
 use flotilla_types::{Key, KeySpan, Row, Timestamp};
 use futures::future::BoxFuture;
@@ -22,15 +23,46 @@ pub struct TableName {
     pub new_name: Option<String>,
 }
 
+/// Selects SQL objects of a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SqlScope {
+    /// All databases.
+    Cluster,
+    /// All databases, which keep their ids.
+    Standby {
+        /// The value of [`SqlLayout::id_counter`] in the backup.
+        id_counter: Option<Bytes>,
+    },
+    /// One database, whose name is quoted as in SQL.
+    Database {
+        /// The name in the backup.
+        name: String,
+        /// The name of the restored database, if it differs.
+        new_name: Option<String>,
+    },
+    /// At least one table.
+    Tables(Vec<TableName>),
+}
+
+/// Where the SQL catalog has the records that a restore reads.
+pub struct SqlLayout {
+    /// The descriptors.
+    pub descriptors: KeySpan,
+    /// One record for each unused storage, which is deleted once that has been cleared.
+    pub discarded: KeySpan,
+    /// The counter of object ids.
+    pub id_counter: Key,
+}
+
 /// The SQL objects to restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SqlSource {
-    /// The rows of [`SqlCatalog::catalog_span`] in the backup, in key order.
+    /// The rows of [`SqlLayout::descriptors`] in the backup, in key order.
     pub catalog: Vec<Row>,
-    /// The one table to restore, or `None` for all databases.
-    pub table: Option<TableName>,
-    /// The time as of which one table is restored, if the backup is this cluster's own. A role that was created later
-    /// is not the role of the same name in `catalog`.
+    /// The objects.
+    pub scope: SqlScope,
+    /// The time as of which a database or tables are restored, if the backup is this cluster's own. A role that was
+    /// created later is not the role of the same name in `catalog`.
     pub own_as_of: Option<Timestamp>,
     /// See [`RestoreOptions::without_localities`](crate::RestoreOptions::without_localities).
     pub without_localities: bool,
@@ -61,12 +93,31 @@ pub struct SqlPlan {
 /// A method returns a [transient](SystemError::is_transient) error if it should be called again. Any other error fails
 /// the restore, and must tell the operator what to do.
 pub trait SqlCatalog: Send + Sync + 'static {
-    /// Returns the span that holds the catalog.
-    fn catalog_span(&self) -> KeySpan;
+    /// Returns the keys of the catalog.
+    fn layout(&self) -> SqlLayout;
 
     /// Checks that the objects can be created now, reserves at least one consecutive id for them, and returns the
-    /// first. That id identifies the restore in the other methods. A repeated call only wastes ids.
-    fn reserve<'a>(&'a self, source: &'a SqlSource, deadline: Duration) -> BoxFuture<'a, Result<u32, SystemError>>;
+    /// first. That id identifies the restore in the other methods. A repeated call only wastes ids. For a standby,
+    /// it reserves all ids until [`Self::publish`] or [`Self::release_ids`], and derives the result from `job`.
+    fn reserve<'a>(
+        &'a self,
+        source: &'a SqlSource,
+        job: JobId,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<u32, SystemError>>;
+
+    /// Lets a standby that will not be promoted allocate ids again.
+    fn release_ids(&self, deadline: Duration) -> BoxFuture<'_, Result<(), SystemError>>;
+
+    /// Has the rows of a standby cleared that `source` does not use, because their removal leaves no versions in a
+    /// backup. `records` are the keys in [`SqlLayout::discarded`] that the primary has deleted. With `None`, which is
+    /// safe only when no more changes follow, it searches the offline ranges for such rows.
+    fn discard_unused<'a>(
+        &'a self,
+        context: &'a JobContext,
+        source: &'a SqlSource,
+        records: Option<&'a [Key]>,
+    ) -> BoxFuture<'a, Result<(), SystemError>>;
 
     /// Computes where the data goes. The result depends only on the arguments.
     ///

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 
-use crate::collection::{Collection, DataFile};
+use crate::collection::{Collection, DataFile, SegmentId, format_time};
 use crate::environment::Environment;
 use crate::payload::{Payload, VerifyScope, VerifyWork};
 use crate::{BackupId, Result, access};
@@ -28,6 +28,9 @@ struct Checkpoint {
     next_file: usize,
     /// The size of all checked data files.
     bytes: u64,
+    /// The end of the newest segment that has been checked.
+    #[serde(default)]
+    log_checked: Option<BackupId>,
     damaged_files: u64,
     reported: Vec<String>,
 }
@@ -66,6 +69,9 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
     let unchecked = access::check_shared_if_writable(env, collection).await?;
     let workers = env.workers.take(context, CONCURRENT_READS).await?;
     let mut checkpoint: Checkpoint = context.job().checkpoint()?.unwrap_or_default();
+    let (segments, check) = (select_segments(collection, &work).await?, |data: DataFile| async move {
+        collection.versions(&data).await.map(|_| data.file.bytes)
+    });
     let (ids, mut is_checkpoint_due) = (select(collection, work.scope).await?, env.checkpoint_timer());
     for (position, &id) in ids.iter().enumerate() {
         if Some(id) <= checkpoint.last_checked {
@@ -73,7 +79,6 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
         }
         let files = checkpoint.record(data_files(collection, id).await)?.unwrap_or_default();
         let count = files.len();
-        let check = |data: DataFile| async move { collection.versions(&data).await.map(|_| data.file.bytes) };
         let mut results = stream::iter(files).skip(checkpoint.next_file).map(check).buffered(workers.count());
         while let Some(result) = results.next().await {
             checkpoint.bytes += checkpoint.record(result)?.unwrap_or(0);
@@ -86,6 +91,22 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
         }
         (checkpoint.last_checked, checkpoint.next_file) = (Some(id), 0);
     }
+    for &id in &segments {
+        if Some(id.end) <= checkpoint.log_checked {
+            continue;
+        }
+        let files = checkpoint.record(collection.segment(id).await)?.map(|it| [it.changes, it.etcd_logs].concat());
+        let mut results = stream::iter(files.unwrap_or_default()).map(check).buffered(workers.count());
+        while let Some(result) = results.next().await {
+            checkpoint.bytes += checkpoint.record(result)?.unwrap_or(0);
+        }
+        checkpoint.log_checked = Some(id.end);
+        if is_checkpoint_due() {
+            context
+                .update(JobUpdate::default().progress(1.0, format!("checking {id}")).checkpoint(&checkpoint)?)
+                .await?;
+        }
+    }
     let (reported, size) = (checkpoint.reported.join("\n"), ByteSize(checkpoint.bytes));
     let status = match (checkpoint.damaged_files, ids.len()) {
         (0, 1) => format!("1 backup is intact ({size})"),
@@ -93,8 +114,18 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
         (1, _) => return Err(SystemError::Rejected(reported)),
         (count, _) => return Err(SystemError::Rejected(format!("{count} files are damaged, including:\n{reported}"))),
     };
-    let status = Vec::from_iter([status].into_iter().chain(unchecked.note())).join("; ");
+    let log =
+        checkpoint.log_checked.map(|end| format!("so is the continuous backup up to {}", format_time(end.timestamp())));
+    let status = Vec::from_iter([status].into_iter().chain(log).chain(unchecked.note())).join("; ");
     context.update(JobUpdate::default().progress(1.0, status).finish()).await
+}
+
+async fn select_segments(collection: &Collection, work: &VerifyWork) -> Result<Vec<SegmentId>> {
+    match (&work.scope, work.as_of) {
+        (VerifyScope::UpTo(_), _) => Ok(collection.log().await?.outermost()),
+        (VerifyScope::Chain(id), Some(at)) => collection.cover(id.timestamp(), at).await,
+        (VerifyScope::Chain(_), None) => Ok(Vec::new()),
+    }
 }
 
 /// Returns the backups to check, including those that others build on but whose manifests are missing.

@@ -79,6 +79,7 @@ impl SystemError {
                     | KvError::NotReady { .. }
                     | KvError::DiskFull { .. }
                     | KvError::Offline { .. }
+                    | KvError::ReadOnly { .. }
                     | KvError::FutureTimestamp { .. }
                     | KvError::GenerationMismatch { .. }
                     | KvError::RetryTxn { .. }

@@ -89,6 +89,7 @@ pub(crate) const KINDS: &[&str] = &[
     "schema.created",
     "schema.dropped",
     "setting.changed",
+    "slot.lost",
     "token.key_rotated",
     "user.created",
     "user.dropped",

@@ -66,6 +66,11 @@ impl IdAllocator {
         Ok(())
     }
 
+    /// Forgets the reserved IDs, so that the next allocation reads the counter.
+    pub async fn discard_block(&self) {
+        *self.block.lock().await = Default::default();
+    }
+
     async fn reserve_block(
         &self,
         router: &Router,

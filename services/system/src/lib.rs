@@ -10,6 +10,7 @@
 //! - [`versions`] follows the cluster version and finalizes upgrades.
 //! - [`nodes`] stores the lifecycle stage of each node, and drains and decommissions nodes.
 //! - [`repair`] is the frame of the jobs that repair data after a recovery from a lost quorum.
+//! - [`slots`] stores the positions of those who consume the changes of the cluster.
 //! - [`policies`] stores the placement policies.
 //! - [`placement`] runs the placement driver and executes its actions.
 //! - [`IdAllocator`] allocates unique IDs, and [`RangeIds`] those of ranges.
@@ -36,6 +37,7 @@ pub mod records;
 pub mod registry;
 pub mod repair;
 pub mod settings;
+pub mod slots;
 pub mod versions;
 
 pub use error::SystemError;

@@ -59,7 +59,7 @@ pub(crate) use self::extensions::result_columns;
 pub(crate) use self::jobs::garbage::reserve_storage;
 pub(crate) use self::jobs::placement::store_and_wait;
 use self::jobs::{Allocations, garbage, index_build, placement};
-pub(crate) use self::jobs::{job_environment, register_jobs, storage_of_jobs};
+pub(crate) use self::jobs::{discard, job_environment, list_discarded, register_jobs, storage_of_jobs};
 pub(crate) use self::scan::decode_rows;
 pub(crate) use self::scatter::split_and_scatter;
 

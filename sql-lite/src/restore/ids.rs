@@ -1,14 +1,15 @@
 //! Replaces the OIDs and storage ids of restored descriptors.
 //!
 //! Both kinds of id come from one counter, so one map serves both. The map preserves their order, and with it the order
-//! of all keys. The ids of built-in objects, which include the initial databases and schemas, do not change.
+//! of all keys. The ids of built-in objects do not change, nor in the restore of a cluster those of the initial
+//! databases and schemas.
 //!
 //! The `visit` functions name every field, so a new field does not compile until it is handled here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use flotilla_backup::{PrefixRewrite, SqlPlan};
+use flotilla_backup::{PrefixRewrite, SqlPlan, SqlScope};
 use flotilla_sql_types::codec::data_span;
 use flotilla_sql_types::schema::{
     Check, Column, ColumnDefault, Database, Defaults, Descriptor, Domain, DomainUse, Extension, ForeignKey, Fragment,
@@ -22,11 +23,11 @@ use flotilla_types::KeySpan;
 pub(super) struct IdMap(BTreeMap<u32, u32>);
 
 /// Returns the number of new ids that `descriptors` need.
-pub(super) fn count(descriptors: &[Descriptor]) -> u64 {
-    user_ids(descriptors).len() as u64
+pub(super) fn count(descriptors: &[Descriptor], scope: &SqlScope) -> u64 {
+    replaced_ids(descriptors, scope).len() as u64
 }
 
-fn user_ids(descriptors: &[Descriptor]) -> BTreeSet<u32> {
+fn replaced_ids(descriptors: &[Descriptor], scope: &SqlScope) -> BTreeSet<u32> {
     let mut ids = BTreeSet::new();
     for descriptor in descriptors {
         visit(&mut descriptor.clone(), &mut |id| ids.extend([*id]));
@@ -35,13 +36,19 @@ fn user_ids(descriptors: &[Descriptor]) -> BTreeSet<u32> {
             ids.insert(user_type.array_id().0);
         }
     }
-    ids.split_off(&Oid::FIRST_USER.0)
+    let mut ids = ids.split_off(&Oid::FIRST_USER.0);
+    // The copy of an initial database exists next to the original.
+    if matches!(scope, SqlScope::Database { .. }) {
+        ids.extend(descriptors.iter().map(|descriptor| descriptor.header().id.0));
+    }
+    ids
 }
 
 impl IdMap {
-    /// Assigns consecutive ids, of which the caller has reserved [`count`].
-    pub(super) fn new(descriptors: &[Descriptor], first_id: u32) -> Self {
-        Self(user_ids(descriptors).into_iter().zip(first_id..=u32::MAX).collect())
+    /// Assigns consecutive ids, of which the caller has reserved [`count`]. A standby keeps all ids.
+    pub(super) fn new(descriptors: &[Descriptor], scope: &SqlScope, first_id: u32) -> Self {
+        let (ids, keeps_ids) = (replaced_ids(descriptors, scope), matches!(scope, SqlScope::Standby { .. }));
+        Self(ids.into_iter().zip(0..).map(|(old, rank)| (old, if keeps_ids { old } else { first_id + rank })).collect())
     }
 
     /// Makes the references to some types lead to those of the cluster instead.
@@ -51,7 +58,7 @@ impl IdMap {
     }
 
     fn get(&self, old: u32) -> u32 {
-        if old < Oid::FIRST_USER.0 { old } else { self.0[&old] }
+        if old < Oid::FIRST_USER.0 && !self.0.contains_key(&old) { old } else { self.0[&old] }
     }
 
     pub(super) fn apply(&self, descriptors: &mut [Descriptor]) {

@@ -11,6 +11,7 @@
 //! | `target` | finds a schema, unused names and existing roles | the cluster's catalog |
 //! | `types` | finds the enums and domains of a single table | the cluster's catalog |
 //! | `localities` | checks that the regions exist, and places the ranges | the cluster's catalog and nodes |
+//! | `standby` | keeps the ids instead, and clears unused rows | the restored rows |
 //! | `counters` | moves row ids and sequences past the values in use | the restored rows |
 //!
 //! `repair` scans tables that are online. It advances the remaining sequences after a restore, and repairs all SQL
@@ -27,13 +28,15 @@ mod name;
 mod repair;
 mod requirements;
 mod selection;
+mod standby;
 mod target;
 mod types;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_backup::{SqlCatalog, SqlPlan, SqlSource};
+use flotilla_backup::{SqlCatalog, SqlLayout, SqlPlan, SqlScope, SqlSource};
 use flotilla_kv::{KeyWrite, KvError, TxnOptions};
 use flotilla_sql_exec::catalog::placement::relation_of_record;
 use flotilla_sql_exec::catalog::{Catalog, TxnCatalog, keys};
@@ -41,11 +44,11 @@ use flotilla_sql_exec::transaction::{TimeLimits, Transaction};
 use flotilla_sql_types::codec::relation_span;
 use flotilla_sql_types::error::{Result, SqlError, SqlState, error};
 use flotilla_sql_types::schema::{Descriptor, Snapshot};
-use flotilla_system::jobs::{JobId, Jobs};
+use flotilla_system::jobs::{JobContext, JobId, Jobs};
 use flotilla_system::policies::derived;
 use flotilla_system::repair::{Repair, Step};
 use flotilla_system::{SystemError, auth, records};
-use flotilla_types::{KeySpan, Purpose, Strength, Timestamp, Wait};
+use flotilla_types::{Key, KeySpan, Purpose, Strength, Timestamp, Wait};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use serde::{Deserialize, Serialize};
@@ -54,7 +57,7 @@ use serde_json::Value;
 use self::ids::IdMap;
 pub(crate) use self::repair::RepairJob;
 use self::repair::{Scope, SqlRepair};
-use self::selection::Selection;
+use self::selection::{Selection, decode_catalog};
 use self::types::TableTypes;
 use crate::ddl::{self, DdlServices};
 
@@ -77,17 +80,46 @@ pub(crate) struct RestoreCatalog {
 }
 
 impl SqlCatalog for RestoreCatalog {
-    fn catalog_span(&self) -> KeySpan {
-        keys::descriptors()
+    fn layout(&self) -> SqlLayout {
+        SqlLayout {
+            descriptors: keys::descriptors(),
+            discarded: keys::all_discarded(None),
+            id_counter: keys::id_counter(),
+        }
     }
 
-    fn reserve<'a>(&'a self, source: &'a SqlSource, deadline: Duration) -> BoxFuture<'a, Result<u32, SystemError>> {
-        self.reserve_ids(source, deadline).map_err(system_error).boxed()
+    fn reserve<'a>(
+        &'a self,
+        source: &'a SqlSource,
+        job: JobId,
+        deadline: Duration,
+    ) -> BoxFuture<'a, Result<u32, SystemError>> {
+        self.reserve_ids(source, job, deadline).map_err(system_error).boxed()
+    }
+
+    fn release_ids(&self, deadline: Duration) -> BoxFuture<'_, Result<(), SystemError>> {
+        standby::release_ids(self.catalog.router(), deadline).map_err(system_error).boxed()
+    }
+
+    fn discard_unused<'a>(
+        &'a self,
+        context: &'a JobContext,
+        source: &'a SqlSource,
+        records: Option<&'a [Key]>,
+    ) -> BoxFuture<'a, Result<(), SystemError>> {
+        Box::pin(async move {
+            // An index that is being built is left out of a promotion, but its rows must stay until then.
+            let descriptors = match records {
+                Some(_) => decode_catalog(&source.catalog).map(|backup| backup.descriptors().cloned().collect()),
+                None => Selection::new(source).map(|selection| selection.descriptors),
+            };
+            standby::discard_unused(&self.catalog, context, &descriptors.map_err(system_error)?, records).await
+        })
     }
 
     fn plan(&self, source: &SqlSource, first_id: u32) -> Result<SqlPlan, SystemError> {
         let descriptors = Selection::new(source).map_err(system_error)?.descriptors;
-        Ok(IdMap::new(&descriptors, first_id).plan(&descriptors))
+        Ok(IdMap::new(&descriptors, &source.scope, first_id).plan(&descriptors))
     }
 
     fn place<'a>(
@@ -167,11 +199,17 @@ impl RestoreCatalog {
         Self { catalog, services }
     }
 
-    async fn reserve_ids(&self, source: &SqlSource, deadline: Duration) -> Result<u32> {
+    async fn reserve_ids(&self, source: &SqlSource, job: JobId, deadline: Duration) -> Result<u32> {
         let selection = Selection::new(source)?;
         let cluster = self.catalog.current(deadline).await?;
-        let count = ids::count(&selection.descriptors).max(1);
-        let first_id = self.catalog.allocate_ids(self.catalog.router(), count, deadline).await?;
+        let first_id = if matches!(source.scope, SqlScope::Standby { .. }) {
+            standby::reserve_ids(self.catalog.router(), deadline).await?;
+            // No other restore has an id this high.
+            u32::MAX - (job.0 as u32 & i32::MAX.cast_unsigned())
+        } else {
+            let count = ids::count(&selection.descriptors, &source.scope).max(1);
+            self.catalog.allocate_ids(self.catalog.router(), count, deadline).await?
+        };
         let (descriptors, _) = adapted(selection, source, first_id, &cluster)?;
         let members = ddl::members(&self.services, self.catalog.router(), deadline).await?;
         localities::check(
@@ -204,7 +242,11 @@ impl RestoreCatalog {
         }
         let notes = put_descriptors(&catalog, source, first_id, job, deadline).await?;
         let value = Some(keys::encode(&Outcome::Published { notes: notes.clone() })?);
-        txn.write_many(vec![KeyWrite { key, value, must_be_absent: false }]).await?;
+        let mut writes = vec![KeyWrite { key, value, must_be_absent: false }];
+        if let SqlScope::Standby { id_counter } = &source.scope {
+            writes.push(KeyWrite { key: keys::id_counter(), value: id_counter.clone(), must_be_absent: false });
+        }
+        txn.write_many(writes).await?;
         catalog.commit().await.map(|_| notes)
     }
 }
@@ -222,22 +264,36 @@ fn adapted(
     first_id: u32,
     cluster: &Snapshot,
 ) -> Result<(Vec<Descriptor>, Vec<String>)> {
-    let Selection { mut descriptors, destination, type_schemas, was_confined, requirements, mut notes } = selection;
-    let ids = IdMap::new(&descriptors, first_id);
-    let Some(name) = destination else {
+    let Selection { mut descriptors, tables, type_schemas, mut notes } = selection;
+    let ids = IdMap::new(&descriptors, &source.scope, first_id);
+    let Some(first) = tables.first() else {
         ids.apply(&mut descriptors);
-        return target::check_empty(cluster).map(|()| (descriptors, notes));
+        match source.scope {
+            SqlScope::Database { .. } => target::check_unused(cluster, &descriptors[0])?,
+            _ => target::check_empty(cluster)?,
+        }
+        return Ok((descriptors, notes));
     };
-    let extensions = requirements.check(&name, cluster)?;
-    let types = TableTypes::new(&descriptors, &type_schemas, &extensions, &name, source.own_as_of.is_some(), cluster)?;
-    let schemas = types.choose_names(&mut descriptors, &name.table, cluster, &mut notes);
+    let mut extensions = BTreeMap::new();
+    for table in &tables {
+        extensions.extend(table.requirements.check(&table.destination, cluster)?);
+    }
+    let is_own = source.own_as_of.is_some();
+    let types = TableTypes::new(&descriptors, &type_schemas, &extensions, &first.destination, is_own, cluster)?;
+    let names: Vec<_> = tables.iter().map(|table| table.destination.table.as_str()).collect();
+    let schemas = types.choose_names(&mut descriptors, &names, cluster, &mut notes);
     ids.reusing(&types.reused).apply(&mut descriptors);
     let first_type = descriptors.len() - schemas.len();
-    let (relations, new_types) = descriptors.split_at_mut(first_type);
+    let (mut relations, new_types) = descriptors.split_at_mut(first_type);
     new_types.iter_mut().zip(schemas).for_each(|(new, schema)| new.header_mut().parent = schema);
-    target::place_table(relations, &name, cluster, &mut notes)?;
-    if let Some(Descriptor::Table(table)) = descriptors.first_mut() {
-        localities::adapt_table(Arc::make_mut(table), cluster, was_confined, !source.without_localities)?;
+    let mut cluster = cluster.clone();
+    for table in &tables {
+        let own = relations.split_off_mut(..table.descriptors).expect("the selection has counted the descriptors");
+        target::place_table(own, &table.destination, &cluster, &mut notes)?;
+        if let Some(Descriptor::Table(restored)) = own.first_mut() {
+            localities::adapt_table(Arc::make_mut(restored), &cluster, table.was_confined, !source.without_localities)?;
+        }
+        cluster = with_descriptors(cluster, own);
     }
     Ok((descriptors, notes))
 }
@@ -258,7 +314,7 @@ async fn put_descriptors(
 ) -> Result<Vec<String>> {
     let (txn, cluster) = (catalog.txn(), catalog.snapshot());
     let (mut descriptors, mut notes) = adapted(Selection::new(source)?, source, first_id, &cluster)?;
-    if source.table.is_none() {
+    if matches!(source.scope, SqlScope::Cluster | SqlScope::Standby { .. }) {
         // The backup has its own versions of the initial databases and schemas, unless they were dropped.
         cluster.descriptors().for_each(|initial| catalog.remove(initial.header().id));
     }

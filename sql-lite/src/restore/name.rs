@@ -12,13 +12,21 @@ pub(super) struct FullName {
     pub(super) table: String,
 }
 
+/// Returns the unquoted parts of a name, or `None` if it is malformed.
+fn split(text: &str) -> Option<Vec<String>> {
+    split_qualified_name(text).ok().filter(|parts| parts.iter().all(|part| !part.is_empty() && !part.contains('\0')))
+}
+
+pub(super) fn parse_database(text: &str) -> Result<String> {
+    let name = split(text).filter(|parts| parts.len() == 1).and_then(|mut parts| parts.pop());
+    name.ok_or_else(|| error!(INVALID_NAME, "invalid database name '{text}': quote it as in SQL"))
+}
+
 impl FullName {
     /// Parses `[[database.]schema.]table`. Omitted parts are those of `defaults`, or else `flotilla.public`.
     pub(super) fn parse(text: &str, defaults: Option<&Self>) -> Result<Self> {
         let invalid = || error!(INVALID_NAME, "invalid table name '{text}': use the form [[database.]schema.]table");
-        let parts = split_qualified_name(text).ok();
-        let is_valid = |part: &String| !part.is_empty() && !part.contains('\0');
-        let mut parts = parts.filter(|parts| parts.iter().all(is_valid)).ok_or_else(invalid)?;
+        let mut parts = split(text).ok_or_else(invalid)?;
         let table = parts.pop().ok_or_else(invalid)?;
         let schema = parts.pop().unwrap_or_else(|| defaults.map_or("public", |name| &name.schema).to_owned());
         let database =

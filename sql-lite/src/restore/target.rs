@@ -24,8 +24,18 @@ pub(super) fn check_empty(cluster: &Snapshot) -> Result<()> {
     Err(error!(
         DUPLICATE_OBJECT,
         "the cluster already has SQL objects, such as {kind} {name}; restore into a new cluster, drop them, or restore \
-         a single table"
+         a single database or table"
     ))
+}
+
+/// Fails if the cluster has a database with the name of `database`.
+pub(super) fn check_unused(cluster: &Snapshot, database: &Descriptor) -> Result<()> {
+    let name = &database.header().name;
+    if cluster.lookup(Oid::NONE, name).is_some() {
+        let advice = "drop or rename it, or restore it under a new name with --into";
+        return Err(error!(DUPLICATE_DATABASE, "database {} already exists; {advice}", quote_identifier(name)));
+    }
+    Ok(())
 }
 
 /// Returns the schema for a new table. Fails if the schema does not exist or the name is in use.

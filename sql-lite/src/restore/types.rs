@@ -1,4 +1,4 @@
-//! Decides which enums and domains a single restored table uses.
+//! Decides which enums and domains a table uses that is restored without its database.
 //!
 //! The table takes the cluster's type if that gives its rows the same meaning, so that it can be compared with other
 //! tables and copied into them. Any other type is restored too, under a new name if its own is in use.
@@ -59,7 +59,7 @@ impl TableTypes {
     pub(super) fn choose_names(
         &self,
         descriptors: &mut Vec<Descriptor>,
-        table_name: &str,
+        table_names: &[&str],
         cluster: &Snapshot,
         notes: &mut Vec<String>,
     ) -> Vec<Oid> {
@@ -68,7 +68,7 @@ impl TableTypes {
         for header in descriptors.iter_mut().map(Descriptor::header_mut) {
             let Some(&schema) = self.schemas.get(&header.id) else { continue };
             let is_taken = |name: &str| {
-                name == table_name
+                table_names.contains(&name)
                     || cluster.lookup_type(schema, name).is_some()
                     || cluster.has_row_type(schema, name)
                     || chosen.iter().any(|(other_schema, other)| *other_schema == schema && other == name)

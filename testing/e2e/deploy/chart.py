@@ -29,6 +29,7 @@ def check_values(kubernetes):
         values_options("one-zone"),
         three_zones,
         *(values_options("regions/common", f"regions/{region}") for region in ("eu", "us", "ap")),
+        *(values_options("standby/common", f"standby/{datacenter}") for datacenter in ("east", "west")),
         [*three_zones, "--set=tls.mode=insecure,bench.enabled=true,networkPolicy.enabled=true,cli.enabled=true"],
         [*three_zones, "--set=networkPolicy.enabled=true,etcd.keyspaces.patroni=2381"],
         [*three_zones, "--set=networkPolicy.enabled=true,etcd.keyspaces.default=null"],

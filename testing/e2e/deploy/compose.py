@@ -274,6 +274,22 @@ class Scenario:
         return len(expected)
 
 
+def check_two_datacenters(engine, directory):
+    """Runs the commands of docs/guides/standby.md, and loses the primary."""
+    print("two-datacenters ...", flush=True)
+    with Project(engine, "two-datacenters", directory, NODE_MEMORY="512m") as project:
+        url, field = "/backups/flotilla/east", lambda name, *command: json.loads(project.job(*command).stdout)[name]
+        project.job("east", "backup", "schedule", "set", "dr", url, "--continuous", "--retain", "7d")
+        wait_for("a backup", lambda: field("last_backup", "east", "backup", "schedule", "ls", "--json"), 120)
+        project.job("west", "restore", url, "--cluster", "--follow")
+        project.job("east", "kv", "put", "key", "value")
+        written = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 1))
+        wait_for("the standby", lambda: field("applied", "west", "standby", "status", "--json") > written, 120)
+        project.compose("kill", "east1", "east2", "east3")
+        project.job("west", "standby", "promote", "--force")
+        require("value" in project.job("west", "kv", "get", "key").stdout, "the promoted cluster lacks a key")
+
+
 def run_all(arguments, directory):
     directory = pathlib.Path(directory).absolute()
     directory.mkdir(parents=True, exist_ok=True)
@@ -284,6 +300,8 @@ def run_all(arguments, directory):
         engine.join_network()
         for manifest in [] if arguments.skip_small else ["one-node", "three-nodes"]:
             check_small_manifest(engine, manifest, directory)
+        if not arguments.skip_small:
+            check_two_datacenters(engine, directory)
 
         print("three-regions ...", flush=True)
         with Project(engine, "three-regions", directory, **variables) as project:
@@ -312,7 +330,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=formatter)
     parser.add_argument("--records", type=int, default=2000, help="number of records to load before the faults")
     parser.add_argument("--rate", type=float, default=50, help="writes per second during the faults")
-    parser.add_argument("--skip-small", action="store_true", help="skip the manifests with one and three nodes")
+    parser.add_argument("--skip-small", action="store_true", help="skip the manifests other than three-regions")
     return run_script(parser, run_all, "compose")
 
 

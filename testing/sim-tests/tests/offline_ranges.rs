@@ -21,7 +21,7 @@ fn span(start: &str) -> KeySpan {
 /// Changes the phase of the range that contains `from`, through gateway 2. Returns the range's end key.
 fn set_phase(cluster: &mut Cluster, from: &'static str, phase: RestorePhase) -> Key {
     let done = cluster.call(2, LONG, move |router, deadline| async move {
-        router.set_restore_state(&span("b"), &key(from), RestoreState { job: JOB, phase }, deadline).await
+        router.set_restore_state(&span("b"), &key(from), RestoreState::new(JOB, phase), deadline).await
     });
     done.unwrap().result.unwrap()
 }
@@ -37,11 +37,11 @@ fn each_request_ends_with_its_range_although_the_cached_descriptor_is_stale() {
     assert_eq!(["b", "m"].map(|from| set_phase(&mut cluster, from, RestorePhase::Loading)), ["m", "y"].map(key));
 
     let loaded = cluster.call(3, LONG, |router, deadline| async move {
-        let rows = ["c", "d", "n"].map(|name| (key(name), Bytes::from_static(b"restored")));
-        assert_eq!(router.restore_rows(JOB, &rows, deadline).await?, 2);
+        let rows = ["c", "d", "n"].map(|name| (key(name), Some(Bytes::from_static(b"restored"))));
+        assert_eq!(router.restore_rows(JOB, 0, &rows, deadline).await?, 2);
         assert_eq!(router.first_offline_row(JOB, &span("e"), deadline).await?.resume, Some(key("m")));
         assert_eq!(router.first_offline_row(JOB, &span("m"), deadline).await?.resume, None);
-        router.restore_rows(JOB, &rows[2..], deadline).await
+        router.restore_rows(JOB, 0, &rows[2..], deadline).await
     });
     assert_eq!(loaded.unwrap().result, Ok(1));
     let rejected = cluster.put(1, &key("n"), "client", LONG).unwrap().result;

@@ -104,7 +104,19 @@ impl Cluster {
     /// the leader of the system range expires sessions.
     #[must_use]
     pub fn with_coordination(seed: u64, stores: u64, txn: TxnConfig, watch: WatchConfig) -> Self {
-        let mut world = World::new(seed, &Setup { watch, ..Setup::without_driver(stores) });
+        Self::without_rule(None, seed, stores, txn, watch)
+    }
+
+    /// Like [`Cluster::with_coordination`], but the nodes break `omitted_rule`.
+    #[must_use]
+    pub fn without_rule(
+        omitted_rule: Option<flotilla_types::SafetyRule>,
+        seed: u64,
+        stores: u64,
+        txn: TxnConfig,
+        watch: WatchConfig,
+    ) -> Self {
+        let mut world = World::new(seed, &Setup { watch, omitted_rule, ..Setup::without_driver(stores) });
         for host in world.hosts.values_mut() {
             (host.txn, host.expires_sessions) = (Some(txn), true);
         }

@@ -1,16 +1,16 @@
-//! `flotilla backup` and `flotilla restore`.
+//! `flotilla backup`, `flotilla restore` and `flotilla standby`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_client::json::field::time;
-use flotilla_client::{BackupKind, Client, RestoreOptions, RestoreTarget, ScheduleOptions, json};
+use flotilla_client::{BackupKind, Client, PromoteOptions, RestoreOptions, RestoreTarget, ScheduleOptions, json};
 use flotilla_proto::v1::{self, JobState};
 use flotilla_types::{CLOSED_TIMESTAMP_LAG, Timestamp};
 use serde_json::{Value, json};
 
-use super::{jobs, list};
-use crate::args::{BackupCommand, Restore, ScheduleCommand};
+use super::{jobs, list, show};
+use crate::args::{BackupCommand, Restore, ScheduleCommand, StandbyCommand};
 use crate::commands::cluster::cell;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, print_stderr, size};
@@ -22,8 +22,19 @@ const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
 // HAZARD: the difference must cover the steps in which a closed timestamp advances, and the offset between clocks.
 const _: () = assert!(CLOSED_TIMESTAMP_LAG.as_millis() + 2000 <= COMMIT_AGE_MAX.as_millis());
 const BACKUP_COLUMNS: [&str; 6] = ["kind", "from", "to", "size", "schedule", "damage"];
-const SCHEDULE_COLUMNS: [&str; 9] =
-    ["schedule", "every", "full_every", "retain", "last_backup", "last_job", "next_run", "overdue", "url"];
+const SCHEDULE_COLUMNS: [&str; 10] = [
+    "schedule",
+    "every",
+    "full_every",
+    "retain",
+    "last_backup",
+    "last_job",
+    "next_run",
+    "overdue",
+    "lag_seconds",
+    "url",
+];
+const STANDBY_FIELDS: [&str; 8] = ["state", "url", "applied", "delay", "lag_seconds", "promotion", "job", "status"];
 
 pub(crate) async fn run(client: &Client, command: BackupCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     match command {
@@ -40,9 +51,19 @@ pub(crate) async fn run(client: &Client, command: BackupCommand, output: &mut Ou
 }
 
 pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let target = match (args.table, args.etcd, &args.span.prefix, args.into) {
+    if !args.into.is_empty() && args.into.len() != args.table.len().max(1) {
+        return Err(Failure::Usage("give --into once, or once for each --table".to_owned()));
+    }
+    let mut new_names = args.into.into_iter();
+    let mut tables: Vec<_> = args.table.into_iter().map(|name| (name, new_names.next())).collect();
+    let target = match (args.database, args.etcd, &args.span.prefix, new_names.next()) {
         _ if args.cluster => RestoreTarget::Cluster,
-        (Some(name), _, _, new_name) => RestoreTarget::Table { name, new_name },
+        _ if tables.len() > 1 => RestoreTarget::Tables(tables),
+        _ if tables.len() == 1 => {
+            let (name, new_name) = tables.swap_remove(0);
+            RestoreTarget::Table { name, new_name }
+        }
+        (Some(name), _, _, new_name) => RestoreTarget::Database { name, new_name },
         (None, Some(name), _, new_name) => RestoreTarget::EtcdKeyspace { name, new_name },
         (None, None, Some(prefix), Some(into)) => RestoreTarget::RenamedPrefix {
             prefix: args.encoding.argument("--prefix", prefix)?,
@@ -50,9 +71,56 @@ pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<
         },
         _ => RestoreTarget::Span(args.encoding.span(&args.span)?),
     };
-    let as_of = args.as_of.or(args.before.map(time_before));
-    let options = RestoreOptions { as_of, without_localities: args.without_localities };
-    report_job(client, &client.restore(args.location, target, options).await?, as_of, args.no_wait, output).await
+    let (as_of, follow) =
+        (args.as_of.or(args.before.map(time_before)), args.follow.then(|| args.delay.unwrap_or_default()));
+    let options = RestoreOptions { as_of, without_localities: args.without_localities, follow };
+    let job = client.restore(args.location, target, options).await?;
+    if args.follow && !args.no_wait {
+        return report_lasting_job(client, &job, output).await;
+    }
+    report_job(client, &job, as_of, args.no_wait, output).await
+}
+
+pub(crate) async fn standby(
+    client: &Client,
+    command: StandbyCommand,
+    output: &mut Output<'_>,
+) -> Result<Outcome, Failure> {
+    match command {
+        StandbyCommand::Status => {
+            let Some(standby) = client.standby().await? else {
+                print_stderr("this cluster is not a standby");
+                return Ok(Outcome::of(false));
+            };
+            let mut object = json::standby(&standby);
+            if standby.state() != v1::standby::State::Promoted {
+                object["status"] = client.job(standby.job_id).await?.status.into();
+            }
+            show(output, &STANDBY_FIELDS, &object).map(|()| Outcome::Done)
+        }
+        StandbyCommand::Demote => report_lasting_job(client, &client.demote().await?, output).await,
+        StandbyCommand::Promote { force, as_of, before, latest } => {
+            let standby =
+                client.promote(PromoteOptions { force, as_of: as_of.or(before.map(time_before)), latest }).await?;
+            if force {
+                print_stderr("the old primary does not know of this: keep all clients away from it");
+            }
+            let (job, at) = (client.job(standby.job_id).await?, standby.promotion.map(Into::into));
+            let outcome = report_job(client, &job, at, false, output).await?;
+            if outcome == Outcome::Done {
+                print_stderr("this cluster has no backups yet: run `flotilla backup schedule set` with a new URL");
+            }
+            Ok(outcome)
+        }
+    }
+}
+
+/// Waits until a job that keeps running has reached its goal, and prints its status.
+async fn report_lasting_job(client: &Client, job: &v1::Job, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    let is_ready = |job: &v1::Job| job.state() == JobState::Running && job.fraction >= 1.0;
+    let job = jobs::follow_until(client, job.job_id, output.json, is_ready).await?;
+    output.result(&json::job(&job), || format!("{}\n{}", jobs::state_line(&job), job.status))?;
+    Ok(Outcome::of(is_ready(&job)))
 }
 
 /// Returns a timestamp below the commit of every write that arrived at or after `time`. It is a whole millisecond, so
@@ -93,7 +161,8 @@ async fn report_job(
     Ok(Outcome::of(succeeded))
 }
 
-fn list_backups(mut backups: Vec<v1::Backup>, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+fn list_backups(listed: v1::ListBackupsResponse, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    let mut backups = [listed.backups, listed.continuous].concat();
     if backups.is_empty() {
         print_stderr("there is no backup at this URL: check it, and that it is mounted");
         return Ok(Outcome::of(false));
@@ -122,9 +191,16 @@ fn mark_broken_chains(backups: &mut [v1::Backup]) {
 
 fn backup_object(backup: &v1::Backup) -> Value {
     let manifest = backup.start.and(Some(backup));
+    let kind = if backup.id.is_empty() {
+        "continuous"
+    } else if backup.incremental {
+        "incremental"
+    } else {
+        "full"
+    };
     json!({
         "backup": backup.id,
-        "kind": manifest.map(|backup| if backup.incremental { "incremental" } else { "full" }),
+        "kind": manifest.map(|_| kind),
         "from": backup.start.map(|start| time(start.wall)),
         "to": backup.end.map(|end| time(end.wall)),
         "bytes": manifest.map(|backup| backup.bytes),
@@ -138,10 +214,10 @@ fn backup_object(backup: &v1::Backup) -> Value {
 
 async fn schedule(client: &Client, command: ScheduleCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let schedules = match command {
-        ScheduleCommand::Set { name, location, every, full_every, retain } => {
-            let full_interval = full_every.unwrap_or(every.max(DAY));
-            let options =
-                ScheduleOptions { location: location.into(), interval: every, full_interval, retention: retain };
+        ScheduleCommand::Set { name, location, every, continuous, full_every, retain } => {
+            let full_interval = full_every.unwrap_or(every.unwrap_or_default().max(DAY));
+            let (location, interval) = (location.into(), every.unwrap_or(full_interval));
+            let options = ScheduleOptions { location, interval, full_interval, retention: retain, continuous };
             vec![client.set_backup_schedule(&name, options).await?]
         }
         ScheduleCommand::Ls => client.backup_schedules().await?,

@@ -3,6 +3,7 @@
 use flotilla_client::json::field::{job_percent, job_state};
 use flotilla_client::{Client, json};
 use flotilla_proto::v1::{self, JobControl, JobState};
+use tokio::sync::mpsc;
 
 use super::{list, show};
 use crate::args::JobsCommand;
@@ -45,8 +46,21 @@ pub(crate) async fn wait(client: &Client, id: u64, output: &mut Output<'_>) -> R
 /// Progress goes to standard error: as a bar on a terminal, as one line per change elsewhere, and not at all with
 /// `--json`.
 pub(super) async fn follow(client: &Client, id: u64, json: bool) -> Result<v1::Job, Failure> {
-    let (bar, mut shown) = (progress::percent_bar(json), None);
+    follow_until(client, id, json, |_| false).await
+}
+
+/// Like [`follow`], but also returns as soon as the job `is_ready`.
+pub(super) async fn follow_until(
+    client: &Client,
+    id: u64,
+    json: bool,
+    is_ready: fn(&v1::Job) -> bool,
+) -> Result<v1::Job, Failure> {
+    let (bar, mut shown, (ready, mut received)) = (progress::percent_bar(json), None, mpsc::channel(1));
     let show_progress = |job: &v1::Job| {
+        if is_ready(job) {
+            return drop(ready.try_send(job.clone()));
+        }
         let is_working = job.state() == JobState::Running && !job.status.is_empty();
         let status = if is_working { job.status.clone() } else { job_state(job) };
         bar.set_position(job_percent(job));
@@ -57,7 +71,10 @@ pub(super) async fn follow(client: &Client, id: u64, json: bool) -> Result<v1::J
             shown = Some(line);
         }
     };
-    let job = client.wait_for_job(id, show_progress).await;
+    let job = tokio::select! {
+        finished = client.wait_for_job(id, show_progress) => finished,
+        Some(job) = received.recv() => Ok(job),
+    };
     bar.finish_and_clear();
     Ok(job?)
 }

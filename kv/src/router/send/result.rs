@@ -207,6 +207,7 @@ impl Router {
             RangeError::Diverged { range } => attempts.reject(KvError::Diverged { range }),
             RangeError::DataLoss { range, store, cause } => attempts.reject(KvError::DataLoss { range, store, cause }),
             RangeError::Offline { range, job } => attempts.reject(KvError::Offline { range, job }),
+            RangeError::ReadOnly { job } => attempts.reject(KvError::ReadOnly { job }),
             RangeError::Invalid { message } => attempts.reject(KvError::Invalid { message }),
         }
     }

@@ -42,11 +42,16 @@ impl ChangeBuffer {
         later.next().is_some_and(|(position, _)| position.timestamp <= up_to)
     }
 
+    /// Removes the oldest change, if it is at or below `timestamp`.
+    pub(crate) fn pop_oldest(&mut self, timestamp: Timestamp) -> Option<Change> {
+        let change = self.changes.first_entry().filter(|first| first.key().timestamp <= timestamp)?.remove();
+        self.bytes -= change.memory_bytes();
+        Some(change)
+    }
+
     /// Removes the changes at or below `timestamp`.
     pub(crate) fn remove_through(&mut self, timestamp: Timestamp) {
-        while let Some(first) = self.changes.first_entry().filter(|first| first.key().timestamp <= timestamp) {
-            self.bytes -= first.remove().memory_bytes();
-        }
+        while self.pop_oldest(timestamp).is_some() {}
         if self.changes.is_empty() {
             assert_eq!(self.bytes, 0, "an empty change buffer still accounts for memory");
             // An emptied map keeps its last node allocated.

@@ -12,8 +12,10 @@ pub(crate) mod buffer;
 pub(crate) mod registry;
 pub(crate) mod subscription;
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use flotilla_types::{Change, Key, Timestamp};
+use flotilla_types::{Change, Key, KeySpan, Timestamp};
 
 /// A position in the history of the keyspace, which is ordered by timestamp and then by key. A cursor is valid on any
 /// gateway, until its timestamp falls below the GC threshold, or a restore or a recovery replaces the watched keys.
@@ -69,6 +71,21 @@ pub struct WatchBatch {
     /// The position after this batch. All changes of one timestamp, and hence of one transaction, are in one batch
     /// unless they are too large for it. The cursor is then [partial](WatchCursor::is_partial).
     pub cursor: WatchCursor,
+}
+
+/// The argument of [`Router::take_recent_changes`](crate::Router::take_recent_changes).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecentChanges {
+    /// Distinguishes the readers of one span, each of which gets all changes.
+    pub reader: u64,
+    /// The keys.
+    pub span: KeySpan,
+    /// The exclusive lower bound, which is normally the `up_to` of the reader's previous request.
+    pub after: Timestamp,
+    /// The inclusive upper bound.
+    pub up_to: Timestamp,
+    /// For how long the gateway collects changes for the reader's next request.
+    pub linger: Duration,
 }
 
 /// The resources that a gateway's watches use.

@@ -7,8 +7,8 @@ use flotilla_types::budget::{Budget, Consumer, Reservation};
 use flotilla_types::{FeedMessage, FeedUpdate, KeySpan, StoreId, SubscriptionId, Timestamp};
 use futures::channel::mpsc;
 
-use super::WatchStats;
 use super::subscription::{Job, Output, RETENTION, Subscription, WatcherId};
+use super::{RecentChanges, WatchStats};
 use crate::{KvError, WatchConfig};
 
 /// How often `maintain` must be called.
@@ -39,11 +39,16 @@ struct FeedQueue {
     signal: mpsc::Sender<()>,
 }
 
+/// The span of a subscription, and its reader if it is passive.
+type Identity = (KeySpan, Option<u64>);
+
 struct Entry {
-    span: KeySpan,
+    identity: Identity,
     subscription: Subscription,
     /// The number of maintenance intervals for which the subscription has had no watchers.
     unused_intervals: u32,
+    /// The subscription is removed after this many of them.
+    linger_intervals: u32,
 }
 
 /// The state of all watches of a gateway.
@@ -51,7 +56,7 @@ pub(crate) struct WatchRegistry {
     config: WatchConfig,
     last_id: u64,
     subscriptions: BTreeMap<SubscriptionId, Box<Entry>>,
-    by_span: BTreeMap<KeySpan, SubscriptionId>,
+    by_identity: BTreeMap<Identity, SubscriptionId>,
     feeds: BTreeMap<StoreId, FeedQueue>,
     watchers: usize,
     /// The memory of the subscriptions' recent changes.
@@ -70,7 +75,7 @@ impl WatchRegistry {
             config,
             last_id: 0,
             subscriptions: BTreeMap::new(),
-            by_span: BTreeMap::new(),
+            by_identity: BTreeMap::new(),
             feeds: BTreeMap::new(),
             watchers: 0,
             recent_bytes: 0,
@@ -90,9 +95,14 @@ impl WatchRegistry {
         WatchStats { watchers: self.watchers, subscriptions: self.subscriptions.len(), memory_bytes }
     }
 
-    /// Returns the oldest frontier of the subscriptions that have watchers and have been resolved at least once.
+    /// Returns the oldest frontier of the subscriptions that have watchers, are not passive, and have been resolved.
     pub(crate) fn oldest_frontier(&self) -> Option<Timestamp> {
-        let watched = self.subscriptions.values().map(|entry| &entry.subscription).filter(|found| found.has_watchers());
+        let watched = self
+            .subscriptions
+            .values()
+            .filter(|entry| entry.identity.1.is_none())
+            .map(|entry| &entry.subscription)
+            .filter(|found| found.has_watchers());
         watched.map(Subscription::frontier).filter(|frontier| *frontier > Timestamp::ZERO).min()
     }
 
@@ -107,12 +117,29 @@ impl WatchRegistry {
         if self.watchers.max(self.subscriptions.len() / 2) >= self.config.watchers_max {
             return Err(overloaded("this node's watches"));
         }
-        let id = *self.by_span.entry(span.clone()).or_insert_with(|| {
+        // An old cursor is left to its own watcher, so that it cannot delay the others.
+        let after = resolved.filter(|resolved| *resolved >= now.minus(RETENTION)).unwrap_or(now);
+        Ok(self.add_watcher((span.clone(), None), after, resolved, LINGER_INTERVALS))
+    }
+
+    /// Registers a watcher of the passive subscription that `reader` has for `span`. The limits do not apply, because
+    /// clients cannot create these.
+    pub(crate) fn open_passive(&mut self, request: &RecentChanges) -> (SubscriptionId, WatcherId) {
+        let linger = request.linger.div_duration_f64(MAINTENANCE_INTERVAL).ceil() as u32;
+        self.add_watcher((request.span.clone(), Some(request.reader)), request.after, Some(request.after), linger)
+    }
+
+    fn add_watcher(
+        &mut self,
+        identity: Identity,
+        after: Timestamp,
+        resolved: Option<Timestamp>,
+        linger_intervals: u32,
+    ) -> (SubscriptionId, WatcherId) {
+        let id = *self.by_identity.entry(identity).or_insert_with_key(|identity| {
             self.last_id += 1;
-            // An old cursor is left to its own watcher, so that it cannot delay the others.
-            let after = resolved.filter(|resolved| *resolved >= now.minus(RETENTION)).unwrap_or(now);
-            let subscription = Subscription::new(span.clone(), after);
-            let entry = Entry { span: span.clone(), subscription, unused_intervals: 0 };
+            let subscription = Subscription::new(identity.0.clone(), after, identity.1.is_some());
+            let entry = Entry { identity: identity.clone(), subscription, unused_intervals: 0, linger_intervals };
             self.subscriptions.insert(SubscriptionId(self.last_id), Box::new(entry));
             SubscriptionId(self.last_id)
         });
@@ -121,7 +148,7 @@ impl WatchRegistry {
         }
         self.watchers += 1;
         let watcher = self.update(id, |subscription| subscription.add_watcher(resolved));
-        Ok((id, watcher.expect("an indexed subscription exists")))
+        (id, watcher.expect("an indexed subscription exists"))
     }
 
     pub(crate) fn close(&mut self, id: SubscriptionId, watcher: WatcherId) {
@@ -225,7 +252,7 @@ impl WatchRegistry {
                 subscription.discard_backlogs();
             }
             entry.unused_intervals = if subscription.has_watchers() { 0 } else { entry.unused_intervals + 1 };
-            if entry.unused_intervals > LINGER_INTERVALS {
+            if entry.unused_intervals > entry.linger_intervals {
                 unused.push(*id);
             } else {
                 used_stores.extend(subscription.stores());
@@ -233,7 +260,7 @@ impl WatchRegistry {
         }
         for id in unused {
             let Some(entry) = self.subscriptions.remove(&id) else { continue };
-            self.by_span.remove(&entry.span);
+            self.by_identity.remove(&entry.identity);
             self.recent_bytes -= entry.subscription.bytes();
             entry.subscription.stores().into_iter().for_each(|store| self.send(store, id, FeedUpdate::Remove));
         }

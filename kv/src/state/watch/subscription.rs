@@ -145,13 +145,16 @@ pub(crate) struct Subscription {
     requested: Timestamp,
     /// The frontier when all watchers were last woken.
     woken_at: Timestamp,
+    /// A passive subscription requests no timestamp and reads nothing from storage. It keeps its changes until they are
+    /// taken.
+    is_passive: bool,
 }
 
 /// Watchers.
 impl Subscription {
     /// Creates a subscription that collects the changes of `span` above `after`.
-    pub(crate) fn new(span: KeySpan, after: Timestamp) -> Self {
-        let mut subscription = Self { buffer_start: after, ..Self::default() };
+    pub(crate) fn new(span: KeySpan, after: Timestamp, is_passive: bool) -> Self {
+        let mut subscription = Self { buffer_start: after, is_passive, ..Self::default() };
         // `after` may not be resolved yet, so the frontier must not start there.
         subscription.add_gap(span, Timestamp::ZERO, 0);
         subscription
@@ -233,6 +236,17 @@ impl Subscription {
         }
     }
 
+    /// Removes the changes up to `up_to`, which the frontier must have reached. Returns those above `after`, or `None`
+    /// if some are not in memory or the history was reset since.
+    pub(crate) fn take(&mut self, after: Timestamp, up_to: Timestamp) -> Option<Vec<Change>> {
+        assert!(up_to <= self.frontier, "{up_to} is not resolved: the frontier is at {}", self.frontier);
+        let is_complete = after >= self.buffer_start.max(self.history_start);
+        self.discard_through(after);
+        let changes = std::iter::from_fn(|| self.changes.pop_oldest(up_to)).collect();
+        self.discard_through(up_to);
+        is_complete.then_some(changes)
+    }
+
     pub(crate) fn set_backlog(&mut self, id: WatcherId, backlog: Backlog) {
         self.watcher(id).backlog = Some(Box::new(backlog));
     }
@@ -247,7 +261,9 @@ impl Subscription {
 
     /// Requests that the frontier reach `timestamp` as soon as possible.
     fn want(&mut self, timestamp: Timestamp) {
-        self.wanted = self.wanted.max(timestamp);
+        if !self.is_passive {
+            self.wanted = self.wanted.max(timestamp);
+        }
     }
 
     pub(crate) const fn frontier(&self) -> Timestamp {
@@ -285,7 +301,7 @@ impl Subscription {
     /// Discards the changes that are older than `RETENTION` and that no watcher needs.
     pub(crate) fn discard_delivered(&mut self) {
         let limit = self.slowest_watcher().min(self.frontier.minus(RETENTION));
-        while let Some(oldest) = self.changes.oldest().filter(|oldest| *oldest <= limit) {
+        while let Some(oldest) = self.changes.oldest().filter(|oldest| *oldest <= limit && !self.is_passive) {
             self.discard_through(oldest);
         }
     }
@@ -330,7 +346,10 @@ impl Subscription {
         match location {
             Location::Leaseholder(range, store) => {
                 (segment.state, segment.store) = (SegmentState::Starting, Some(store));
-                self.outputs.push(Output::Send(store, FeedUpdate::Add { segment: id, range, span }));
+                self.outputs.push(Output::Send(
+                    store,
+                    FeedUpdate::Add { segment: id, range, span, is_passive: self.is_passive },
+                ));
             }
             Location::MultipleRanges(boundaries) => {
                 self.segments.remove(&id);
@@ -373,7 +392,7 @@ impl Subscription {
         }
         let has_missed = |this: &Self| this.catch_up_start(id).is_some_and(|after| after < feed_complete_above);
         // If no watcher needs the missed changes, the buffer starts above them and nothing has to be read.
-        if has_missed(self) && feed_complete_above <= self.slowest_watcher() {
+        if has_missed(self) && (self.is_passive || feed_complete_above <= self.slowest_watcher()) {
             self.discard_through(feed_complete_above);
             self.want(feed_complete_above);
         }
@@ -493,7 +512,8 @@ mod tests {
     #[test]
     fn opening_a_watch_wakes_no_other_watcher() {
         let at = |milliseconds: u64| Timestamp::from_wall(milliseconds * 1_000_000);
-        let (store, segment, mut subscription) = (StoreId(1), SegmentId(1), Subscription::new(KeySpan::ALL, at(0)));
+        let (store, segment, mut subscription) =
+            (StoreId(1), SegmentId(1), Subscription::new(KeySpan::ALL, at(0), false));
         subscription.take_outputs();
         subscription.on_located(segment, Location::Leaseholder(RangeId(1), store));
         subscription.on_message(store, &FeedMessage::Started { segment, complete_above: at(0), history_start: at(0) });

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_backup::{
-    BackupId, BackupLocation, Backups, Manifest, PrefixRewrite, RestoreOptions, RestoreTarget, Schedule,
-    ScheduleOptions, TableName,
+    BackupId, BackupLocation, Backups, LogExtent, Manifest, PrefixRewrite, PromoteOptions, RestoreOptions,
+    RestoreTarget, Schedule, ScheduleOptions, Standby, StandbyState, TableName,
 };
 use flotilla_proto::v1::backups_client::BackupsClient;
-use flotilla_proto::v1::restore_backup_request::Target;
+use flotilla_proto::v1::restore_backup_request::{Table, Target};
 use flotilla_proto::v1::{self, backups_server};
 use flotilla_system::{SystemError, records};
-use flotilla_types::{RequestId, milliseconds};
+use flotilla_types::{RequestId, Timestamp, milliseconds};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -74,9 +74,12 @@ impl BackupService {
 
     fn parse_target(&self, target: Option<Target>) -> Result<RestoreTarget, Status> {
         let admission = &self.driver.admission;
+        let table_name = |Table { name, new_name }| TableName { name, new_name };
         Ok(match required(target, "target")? {
             Target::Cluster(_) => RestoreTarget::Cluster,
-            Target::Table(table) => RestoreTarget::Table(TableName { name: table.name, new_name: table.new_name }),
+            Target::Table(table) => RestoreTarget::Table(table_name(table)),
+            Target::Tables(list) => RestoreTarget::Tables(list.tables.into_iter().map(table_name).collect()),
+            Target::Database(database) => RestoreTarget::Database { name: database.name, new_name: database.new_name },
             Target::Span(span) => RestoreTarget::Span(admission.user_span(&span.start, span.end.as_ref())?),
             Target::RenamedPrefix(renamed) => {
                 let (from, to) = (admission.user_key(&renamed.prefix)?, admission.user_key(&renamed.new_prefix)?);
@@ -114,8 +117,9 @@ impl backups_server::Backups for BackupService {
         check_and_audit(&request, &request.get_ref().url, request.get_ref().key_file.as_deref())?;
         let local = |backups: Backups, request: v1::ListBackupsRequest, on: OnDriver| async move {
             let location = BackupLocation { url: request.url, key_file: request.key_file };
-            let listed = backups.list(location, on.deadline).await?.into_iter();
-            Ok(v1::ListBackupsResponse { backups: listed.map(|(id, manifest)| backup_message(id, manifest)).collect() })
+            let (listed, extents) = backups.list(location, on.deadline).await?;
+            let backups = listed.into_iter().map(|(id, manifest)| backup_message(id, manifest)).collect();
+            Ok(v1::ListBackupsResponse { backups, continuous: extents.into_iter().map(extent_message).collect() })
         };
         self.run(request, local, |mut stub, r| async move { stub.list(r).await }).await
     }
@@ -136,7 +140,8 @@ impl backups_server::Backups for BackupService {
         let target = self.parse_target(request.get_ref().target.clone())?;
         let local = |backups: Backups, request: v1::RestoreBackupRequest, on: OnDriver| {
             let (target, as_of) = (target.clone(), request.as_of.map(Into::into));
-            let options = RestoreOptions { as_of, without_localities: request.without_localities };
+            let follow = request.follow_delay_ms.map(Duration::from_millis);
+            let options = RestoreOptions { as_of, without_localities: request.without_localities, follow };
             let location = BackupLocation { url: request.url, key_file: request.key_file };
             async move { backups.restore(id, location, target, options, on.deadline).await.map(job_message) }
         };
@@ -152,6 +157,7 @@ impl backups_server::Backups for BackupService {
                 interval: Duration::from_millis(request.interval_ms),
                 full_interval: Duration::from_millis(request.full_interval_ms),
                 retention: Duration::from_millis(request.retention_ms),
+                continuous: request.continuous,
             };
             let schedule = backups.set_schedule(&request.name, options, on.deadline).await?;
             Ok(schedule_message(request.name, schedule, records::now(&on.router)))
@@ -178,6 +184,54 @@ impl backups_server::Backups for BackupService {
         };
         self.run(request, local, |mut stub, r| async move { stub.schedules(r).await }).await
     }
+
+    async fn get_standby(&self, request: Request<v1::GetStandbyRequest>) -> RpcResult<v1::GetStandbyResponse> {
+        let local = |backups: Backups, _, on: OnDriver| async move {
+            let standby = backups.standby(on.deadline).await?;
+            Ok(v1::GetStandbyResponse { standby: standby.map(|it| standby_message(it, records::now(&on.router))) })
+        };
+        self.run(request, local, |mut stub, r| async move { stub.get_standby(r).await }).await
+    }
+
+    async fn promote(&self, request: Request<v1::PromoteRequest>) -> RpcResult<v1::Standby> {
+        audit::describe_message(&request);
+        let local = |backups: Backups, v1::PromoteRequest { force, as_of, latest }, on: OnDriver| async move {
+            let standby =
+                backups.promote(PromoteOptions { force, as_of: as_of.map(Into::into), latest }, on.deadline).await?;
+            Ok(standby_message(standby, records::now(&on.router)))
+        };
+        self.run(request, local, |mut stub, r| async move { stub.promote(r).await }).await
+    }
+
+    async fn demote(&self, request: Request<v1::DemoteRequest>) -> RpcResult<v1::Job> {
+        audit::describe_message(&request);
+        let local =
+            |backups: Backups, _, on: OnDriver| async move { backups.demote(on.deadline).await.map(job_message) };
+        self.run(request, local, |mut stub, r| async move { stub.demote(r).await }).await
+    }
+}
+
+fn extent_message(LogExtent { start, end, files, versions, bytes, damage }: LogExtent) -> v1::Backup {
+    let (start, end) = (Some(start.into()), Some(end.into()));
+    v1::Backup { start, end, incremental: true, files, versions, bytes, damage, ..v1::Backup::default() }
+}
+
+pub(crate) fn standby_message(standby: Standby, now: u64) -> v1::Standby {
+    let state = match standby.state {
+        StandbyState::Loading => v1::standby::State::Loading,
+        StandbyState::Following => v1::standby::State::Following,
+        StandbyState::Promoting => v1::standby::State::Promoting,
+        StandbyState::Promoted => v1::standby::State::Promoted,
+    };
+    v1::Standby {
+        job_id: standby.job.0,
+        state: state.into(),
+        applied: Some(standby.applied.into()),
+        delay_ms: milliseconds(standby.delay),
+        lag_ms: milliseconds(standby.lag(Timestamp::from_wall(now))),
+        promotion: standby.promotion.map(Into::into),
+        url: standby.url,
+    }
 }
 
 fn backup_message(id: BackupId, manifest: Result<Manifest, SystemError>) -> v1::Backup {
@@ -201,6 +255,8 @@ pub(crate) fn schedule_message(name: String, schedule: Schedule, now: u64) -> v1
     v1::BackupSchedule {
         name,
         overdue: schedule.is_overdue(now),
+        lag_ms: schedule.lag(now).map(milliseconds),
+        continuous_job_id: schedule.log_job.map(|(job, _)| job.0),
         url: schedule.options.url,
         key_file: schedule.options.key_file,
         interval_ms: milliseconds(schedule.options.interval),

@@ -14,6 +14,9 @@
 //! advances by itself. It is never ahead of this store's clock, and stays `WRITER_LAG` behind it where step 2 would
 //! make transactions fail.
 //!
+//! A *passive* subscription has only the periodic target, `PASSIVE_LAG` behind the clock, where step 2 has no effect. It
+//! waits for the SERIALIZABLE transactions in step 3 instead of pushing them.
+//!
 //! # Idle segments
 //!
 //! A subscription may span thousands of ranges, of which few are written. A segment whose range has no writes in flight
@@ -41,8 +44,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    Change, FeedMessage, FeedUpdate, KeySpan, PushResult, RangeError, RangeId, RangeReply, RequestId, SegmentId,
-    SubscriptionId, Timestamp,
+    Change, FeedMessage, FeedUpdate, KeySpan, PASSIVE_LAG, PushResult, RangeError, RangeId, RangeReply, RequestId,
+    SegmentId, SubscriptionId, Timestamp,
 };
 
 pub(super) use self::outboxes::SharedOutboxes;
@@ -96,6 +99,7 @@ struct Subscription {
     sent: Timestamp,
     /// Targets trail the clock by `WRITER_LAG` until this time.
     lags_until: Timestamp,
+    is_passive: bool,
 }
 
 /// The segments in one range.
@@ -176,9 +180,10 @@ impl Feeds {
     pub(super) fn run_tasks(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, effects: &mut Vec<Effect>) {
         for task in self.outboxes.take_tasks() {
             match task {
-                Task::Update(key, FeedUpdate::Add { segment, range, span }) => {
+                Task::Update(key, FeedUpdate::Add { segment, range, span, is_passive }) => {
                     let replica = replicas.get_mut(range);
-                    let started = replica.and_then(|replica| self.add(ctx, (key, segment), &span, replica, effects));
+                    let started =
+                        replica.and_then(|replica| self.add(ctx, (key, segment), &span, is_passive, replica, effects));
                     self.outboxes.push(key.0, key.1, started.unwrap_or(FeedMessage::Ended(segment)));
                 }
                 Task::Update(key, FeedUpdate::Resolve(timestamp)) => self.want_here(key, timestamp),
@@ -194,6 +199,7 @@ impl Feeds {
         ctx: &Ctx<'_>,
         key: SegmentKey,
         span: &KeySpan,
+        is_passive: bool,
         replica: &mut Replica,
         effects: &mut Vec<Effect>,
     ) -> Option<FeedMessage> {
@@ -208,7 +214,8 @@ impl Feeds {
         let subscription = self.subscriptions.entry(subscription_key).or_default();
         subscription.active.insert(segment);
         // Earlier resolved timestamps do not apply to the new segment.
-        subscription.sent = Timestamp::ZERO;
+        (subscription.sent, subscription.is_passive) = (Timestamp::ZERO, is_passive);
+        self.due.insert(subscription_key);
         // The gateway can read the changes that it has missed only once they are resolved.
         self.want(subscription_key, complete_above.max(ctx.now));
         Some(FeedMessage::Started { segment, complete_above, history_start: replica.history_start() })
@@ -216,8 +223,10 @@ impl Feeds {
 
     /// Requests that a subscription be resolved up to `timestamp`, on all shards.
     fn want(&mut self, key: SubscriptionKey, timestamp: Timestamp) {
-        self.want_here(key, timestamp);
-        self.outboxes.want_elsewhere(key, timestamp);
+        if !self.subscriptions.get(&key).is_some_and(|found| found.is_passive) {
+            self.want_here(key, timestamp);
+            self.outboxes.want_elsewhere(key, timestamp);
+        }
     }
 
     fn want_here(&mut self, key: SubscriptionKey, timestamp: Timestamp) {
@@ -394,7 +403,8 @@ impl Feeds {
             let until = replicas.get_mut(*range).map(|replica| replica.refreshing_writers_until(span));
             subscription.lags_until = subscription.lags_until.max(until.unwrap_or_default());
         }
-        let latest = if ctx.now < subscription.lags_until { ctx.now.minus(WRITER_LAG) } else { ctx.now };
+        let lag = if ctx.now < subscription.lags_until { WRITER_LAG } else { Duration::ZERO };
+        let latest = ctx.now.minus(if subscription.is_passive { PASSIVE_LAG } else { lag });
         if subscription.wanted > latest && latest < ctx.now {
             effects.push(Effect::Count("flotilla_watch_delayed_resolves_total", 1));
         }
@@ -420,7 +430,7 @@ impl Feeds {
             }
             let reached = tracker.resolvable(span, target);
             if reached < target {
-                self.pushes.send_due(ctx, *range, span, tracker, effects);
+                self.pushes.send_due(ctx, *range, span, subscription.is_passive, tracker, effects);
             }
             if reached < target.min(subscription.wanted) {
                 watched.blocked.insert(key);

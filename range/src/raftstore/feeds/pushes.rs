@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flotilla_types::{KeySpan, PushKind, RangeId, Timestamp, TxnId};
+use flotilla_types::{Isolation, KeySpan, PushKind, RangeId, Timestamp, TxnId};
 
 use crate::event::{Effect, ShardId};
 use crate::raft::Ctx;
@@ -26,13 +26,14 @@ pub(super) struct SentPush {
 }
 
 /// Limits the pushes to one per transaction, range and period, however many segments the transaction holds back.
+/// Passive segments have their own, because it may not move the transaction.
 #[derive(Debug)]
 pub(super) struct Pushes {
     /// The lowest bits are the shard. A result follows its replica, and must not match a push of another shard.
     last_id: u64,
     per_period: usize,
     in_flight: BTreeMap<u64, SentPush>,
-    sent_in_period: BTreeSet<(RangeId, TxnId)>,
+    sent_in_period: BTreeSet<(RangeId, TxnId, bool)>,
 }
 
 impl Pushes {
@@ -53,16 +54,22 @@ impl Pushes {
         ctx: &Ctx<'_>,
         range: RangeId,
         span: &KeySpan,
+        is_passive: bool,
         tracker: &ChangeTracker,
         effects: &mut Vec<Effect>,
     ) {
         let left = self.per_period - self.sent_in_period.len();
-        let due = tracker.due_pushes(span, ctx.now, |txn| left > 0 && !self.sent_in_period.contains(&(range, txn)));
-        for (push, keys) in due.into_iter().take(left) {
-            let PushKind::Timestamp { above, .. } = push.kind else { unreachable!("a watch sent {push:?}") };
+        let is_wanted = |txn| left > 0 && !self.sent_in_period.contains(&(range, txn, is_passive));
+        for (mut push, keys) in tracker.due_pushes(span, ctx.now, is_wanted).into_iter().take(left) {
+            let PushKind::Timestamp { mut above, .. } = push.kind else { unreachable!("a watch sent {push:?}") };
+            push.force &= !is_passive;
+            if is_passive && push.pushee.isolation == Isolation::Serializable {
+                // A higher timestamp would need a refresh. This push only ends a transaction that has expired.
+                (above, push.kind) = (Timestamp::ZERO, PushKind::Uncertainty { limit: Timestamp::ZERO });
+            }
             self.last_id += u64::from(ShardId::COUNT_MAX);
             let (number, txn) = (ID_FLAG | self.last_id, push.pushee.id);
-            self.sent_in_period.insert((range, txn));
+            self.sent_in_period.insert((range, txn, is_passive));
             self.in_flight.insert(number, SentPush { txn, above, sent_at: ctx.mono });
             effects.push(Effect::Count("flotilla_watch_pushes_total", 1));
             effects.push(Effect::Push { range, number, keys, push: Box::new(push) });

@@ -155,8 +155,9 @@ impl Evaluator<'_> {
         if !self.core.span().covers(&span) {
             return Err(self.core.range_mismatch(span).into());
         }
-        if let Some(job) = self.core.state.offline_job().filter(|_| offline::rejects(&request.command)) {
-            let offline = RangeError::Offline { range: self.core.range(), job };
+        if let Some(state) = self.core.state.restore_state()
+            && let Some(offline) = offline::rejection(self.core.range(), state, &request.command)
+        {
             return self.confirm_restore_state(window, proof).ok_or_else(|| offline.into());
         }
         match &request.command {

@@ -32,8 +32,26 @@ pub(crate) async fn record_backup(txn: &Transaction, manifest: &Manifest) -> Res
     txn.put(&key, &own).await
 }
 
+fn log_key(collection: &str) -> Key {
+    records::key(&format!("backup/logs/{collection}"), &[])
+}
+
+/// Records that this cluster is about to write a segment that ends at `end`.
+pub(crate) async fn record_segment(txn: &Transaction, collection: &str, end: BackupId) -> Result<()> {
+    let key = log_key(collection);
+    txn.put(&key, &txn.get_for_update::<BackupId>(&key).await?.max(Some(end))).await
+}
+
+/// Fails if the log of `collection` goes beyond what this cluster has written.
+pub(crate) async fn check_log_lineage(env: &Environment, collection: &Collection) -> Result<()> {
+    let Some(end) = collection.log().await?.end() else { return Ok(()) };
+    let own = records::get(&env.router, &log_key(collection.id()?), env.deadline()).await?;
+    if Some(end) > own { reject_unknown(env, collection, end).await } else { Ok(()) }
+}
+
 /// Fails if `collection` has a backup that this cluster did not take.
 pub(crate) async fn check_lineage(env: &Environment, collection: &Collection) -> Result<()> {
+    check_log_lineage(env, collection).await?;
     // The record is read second, so that it includes a backup that finishes meanwhile.
     let ids = collection.ids().await?;
     let own: BTreeSet<BackupId> =
@@ -42,6 +60,10 @@ pub(crate) async fn check_lineage(env: &Environment, collection: &Collection) ->
     let Some(unknown) = ids.difference(&own).max().copied().filter(|id| Some(*id) > checked_below) else {
         return Ok(());
     };
+    reject_unknown(env, collection, unknown).await
+}
+
+async fn reject_unknown(env: &Environment, collection: &Collection, unknown: BackupId) -> Result<()> {
     // A recovery from a lost quorum can lose the record.
     if nodes::last_recovery(&env.router, env.deadline()).await? >= Some(unknown.timestamp().wall) {
         return Ok(());

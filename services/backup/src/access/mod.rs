@@ -10,16 +10,26 @@ mod lineage;
 mod sharing;
 
 use flotilla_system::SystemError;
+use flotilla_types::ClusterVersion;
 
-pub(crate) use self::lineage::{check_lineage, record_backup};
+pub(crate) use self::lineage::{check_lineage, check_log_lineage, record_backup, record_segment};
 pub(crate) use self::sharing::{Unchecked, check_shared, check_shared_if_writable};
 use crate::collection::{Collection, LATEST, is_collection_path};
 use crate::environment::Environment;
 use crate::{BackupLocation, Result};
 
+async fn connect(env: &Environment, location: &BackupLocation) -> Result<Collection> {
+    if location.url.starts_with("az:") {
+        env.router.require_version(ClusterVersion::V0_2)?;
+    }
+    let mut collection = Collection::connect(&env.storage, location).await?;
+    collection.ignores_log = env.router.cluster_version() < ClusterVersion::V0_2;
+    Ok(collection)
+}
+
 /// Opens the backups at `location`, of any cluster. Writes nothing.
 pub(crate) async fn open_for_reading(env: &Environment, location: &BackupLocation) -> Result<Collection> {
-    let mut collection = Collection::connect(&env.storage, location).await?;
+    let mut collection = connect(env, location).await?;
     sharing::compare(env, &collection, LATEST).await?;
     collection.identify().await?;
     Ok(collection)
@@ -32,7 +42,7 @@ pub(crate) async fn open_for_writing(
     location: &BackupLocation,
     is_incremental: bool,
 ) -> Result<(Collection, Unchecked)> {
-    let mut collection = Collection::connect(&env.storage, location).await?;
+    let mut collection = connect(env, location).await?;
     check_not_inside_a_backup(collection.url())?;
     check_not_inside_a_collection(env, collection.url()).await?;
     collection.identify().await?;
@@ -49,7 +59,7 @@ pub(crate) async fn open_for_writing(
 
 /// Opens `location` for a job that works on the collection `id`.
 pub(crate) async fn reopen(env: &Environment, location: &BackupLocation, id: &str) -> Result<Collection> {
-    let mut collection = Collection::connect(&env.storage, location).await?;
+    let mut collection = connect(env, location).await?;
     collection.identify().await?;
     if collection.id().is_ok_and(|found| found == id) {
         return Ok(collection);

@@ -13,7 +13,7 @@
 //! ```
 
 use bytes::Bytes;
-use flotilla_types::{Key, RecordError, RecordReader, RecordWriter, Timestamp};
+use flotilla_types::{Change, Key, RecordError, RecordReader, RecordWriter, Row, Timestamp};
 use thiserror::Error;
 
 use crate::encryption::{BackupKey, DecryptError};
@@ -70,6 +70,18 @@ pub(crate) struct Version {
     pub(crate) timestamp: Timestamp,
     /// `None` for a deletion.
     pub(crate) value: Option<Bytes>,
+}
+
+impl From<Change> for Version {
+    fn from(Change { key, value, timestamp, .. }: Change) -> Self {
+        Self { key, timestamp, value }
+    }
+}
+
+impl From<Row> for Version {
+    fn from(Row { key, value, timestamp }: Row) -> Self {
+        Self { key, timestamp, value: Some(value) }
+    }
 }
 
 impl Version {

@@ -31,6 +31,13 @@ impl Collection {
         Ok(())
     }
 
+    /// Returns whether the URL now holds another collection. Fails if it holds none, as when it is not mounted.
+    pub(crate) async fn is_replaced(&self) -> Result<bool> {
+        let mut current = self.clone();
+        current.identify().await?;
+        Ok(current.id()? != self.id()?)
+    }
+
     /// Returns the identity in the newest manifest that is intact, or `None` if there are no manifests.
     async fn identity_in_manifests(&self) -> Result<Option<Identity>> {
         let newest = self.ids().await?.into_iter().rev().take(SMALL_REQUESTS_MAX).collect();

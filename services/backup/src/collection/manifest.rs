@@ -18,6 +18,11 @@ impl BackupId {
         Self(timestamp.wall / NANOS_PER_MILLI + 1)
     }
 
+    /// Returns the last id whose timestamp is at or below `timestamp`.
+    pub(crate) const fn at_or_below(timestamp: Timestamp) -> Self {
+        Self(timestamp.wall / NANOS_PER_MILLI)
+    }
+
     /// Returns the timestamp up to which the backup is complete.
     #[must_use]
     pub const fn timestamp(self) -> Timestamp {

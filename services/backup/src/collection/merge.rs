@@ -4,6 +4,8 @@
 //! versions of the keys below k have been seen, so their rows are final. Memory therefore holds only the files that
 //! overlap one key, which is about one per backup. If even those exceed the reader's limit, it drops the highest keys,
 //! and reads their files again when it has returned the others.
+//!
+//! The same reader returns the changes of an interval for a standby, and all versions for a merge of segments.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,7 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::manifest::IndexFile;
-use super::{BackupId, Collection, DataFile, Layer, Version};
+use super::{BackupId, Collection, DataFile, Layer, SegmentId, Version};
 use crate::Result;
 
 /// The number of files that a reader requests at a time.
@@ -35,50 +37,79 @@ pub(crate) struct BackupView {
     pub(crate) collection: Collection,
     /// The data files of all backups in the chain, ordered by first key.
     pub(crate) files: Vec<DataFile>,
-    /// The number of backups in the chain.
+    /// The number of backups in the chain, and of segments.
     pub(crate) backups: usize,
     /// The id of the cluster that was backed up. Empty in the view of a task.
     pub(crate) cluster: String,
     /// The time as of which the view shows the rows.
     pub(crate) at: Timestamp,
+    /// If set, the view shows only the keys that have changed since this time.
+    pub(crate) after: Option<Timestamp>,
+    /// The highest version of the cluster that wrote the files.
+    pub(crate) cluster_version: u32,
     /// Covers `files`, and what has been passed to [`Self::hold`].
     memory: Reservation,
 }
 
 impl BackupView {
-    /// Reads the indexes of the chain that ends with backup `id`, which must cover `at`. Their memory is taken from
-    /// `budget`.
+    /// Returns a view of `files`. The caller accounts for their memory.
+    pub(crate) fn new(collection: Collection, files: Vec<DataFile>, at: Timestamp, budget: &Budget) -> Self {
+        let memory = budget.share(&Consumer::Node).reservation();
+        Self { collection, files, backups: 0, cluster: String::new(), at, after: None, cluster_version: 0, memory }
+    }
+
+    /// Reads the indexes of the chain that ends with backup `id`, and of the log from there to `at`. Their memory is
+    /// taken from `budget`.
     pub(crate) async fn open(collection: Collection, id: BackupId, at: Timestamp, budget: &Budget) -> Result<Self> {
-        let (chain, memory) = (collection.chain(id).await?, budget.share(&Consumer::Node).reservation());
-        let cluster = chain.last().map(|manifest| manifest.cluster.clone()).unwrap_or_default();
-        let mut view = Self { collection, files: Vec::new(), backups: chain.len(), cluster, at, memory };
+        let (chain, segments) = (collection.chain(id).await?, collection.cover(id.timestamp(), at).await?);
+        let mut view = Self::new(collection, Vec::new(), at, budget);
         for manifest in chain {
+            let has_etcd_logs = manifest.id == id && segments.is_empty();
+            (view.backups, view.cluster) = (view.backups + 1, manifest.cluster);
+            view.cluster_version = view.cluster_version.max(manifest.cluster_version);
             let mut next = manifest.index;
             while let Some(index) = next {
                 let IndexFile { previous, entries } = view.collection.index_file(&index).await?;
-                let needed = entries.into_iter().filter(|entry| entry.layer != Layer::EtcdLogs || manifest.id == id);
-                for data in needed.filter_map(|entry| entry.data) {
-                    let key_bytes = data.keys.start.as_bytes().len() + data.keys.end.as_bytes().len();
-                    view.hold(FILE_OVERHEAD + 3 * data.file.path.len() + key_bytes)?;
-                    view.files.push(data);
-                }
+                let needed = entries.into_iter().filter(|entry| entry.layer != Layer::EtcdLogs || has_etcd_logs);
+                view.add_files(needed.filter_map(|entry| entry.data))?;
                 next = previous;
             }
         }
-        view.files.sort_by(|a, b| a.keys.cmp(&b.keys));
-        Ok(view)
+        view.with_segments(segments).await
     }
 
-    /// Returns the part of another node's view that a task needs. The caller accounts for the memory of `files`.
-    pub(crate) fn of_task(
+    /// Reads the indexes of the log in (`after`, `at`].
+    pub(crate) async fn of_changes(
         collection: Collection,
-        files: Vec<DataFile>,
-        backups: usize,
+        after: Timestamp,
         at: Timestamp,
         budget: &Budget,
-    ) -> Self {
-        let memory = budget.share(&Consumer::Node).reservation();
-        Self { collection, files, backups, cluster: String::new(), at, memory }
+    ) -> Result<Self> {
+        let segments = collection.cover(after, at).await?;
+        Self { after: Some(after), ..Self::new(collection, Vec::new(), at, budget) }.with_segments(segments).await
+    }
+
+    /// Adds the files of consecutive segments. Only a view of all rows gets the tails of the etcd logs.
+    async fn with_segments(mut self, ids: Vec<SegmentId>) -> Result<Self> {
+        let (collection, last) = (self.collection.clone(), ids.last().copied().filter(|_| self.after.is_none()));
+        let mut segments = collection.segments(ids);
+        while let Some(segment) = segments.try_next().await? {
+            self.backups += 1;
+            self.cluster_version = self.cluster_version.max(segment.cluster_version);
+            self.add_files(segment.changes)?;
+            self.add_files(segment.etcd_logs.into_iter().filter(|_| Some(segment.id) == last))?;
+        }
+        self.files.sort_by(|a, b| a.keys.cmp(&b.keys));
+        Ok(self)
+    }
+
+    fn add_files(&mut self, files: impl IntoIterator<Item = DataFile>) -> Result<()> {
+        for data in files {
+            let key_bytes = data.keys.start.as_bytes().len() + data.keys.end.as_bytes().len();
+            self.hold(FILE_OVERHEAD + 3 * data.file.path.len() + key_bytes)?;
+            self.files.push(data);
+        }
+        Ok(())
     }
 
     /// Reserves `bytes` more for as long as the view exists. Fails if the node's restores have too little memory. The
@@ -110,7 +141,7 @@ impl BackupView {
             };
             stream::iter(files).map(read).buffered(READ_AHEAD).boxed()
         };
-        RowReader::new(Box::new(open), span, self.at, bytes_max)
+        RowReader { after: self.after, ..RowReader::new(Box::new(open), span, self.at, bytes_max) }
     }
 
     /// Returns all rows of a span, and reserves their memory with [`Self::hold`].
@@ -144,8 +175,13 @@ pub(crate) struct RowReader {
     /// The end of the last pass.
     end: Key,
     at: Timestamp,
-    /// For each key that has not been returned, the newest version at or below `at` in the files read so far.
-    newest: BTreeMap<Key, (Timestamp, Option<Bytes>)>,
+    /// See [`BackupView::after`].
+    after: Option<Timestamp>,
+    /// Whether the older versions of a key are returned too.
+    keeps_history: bool,
+    /// For each key that has not been returned, the newest version at or below `at` in the files read so far. The
+    /// timestamp next to the key is zero, unless the history is kept.
+    newest: BTreeMap<(Key, Timestamp), (Timestamp, Option<Bytes>)>,
     /// The memory of `newest`, and its limit.
     bytes: usize,
     bytes_max: usize,
@@ -160,18 +196,45 @@ fn row_bytes(key: &Key, value: Option<&Bytes>) -> usize {
 impl RowReader {
     fn new(open: OpenFiles, span: KeySpan, at: Timestamp, bytes_max: usize) -> Self {
         let (files, end) = (open(&span), span.end.clone());
-        Self { open, files, span, end, at, newest: BTreeMap::new(), bytes: 0, bytes_max, final_below: Key::MIN }
+        Self {
+            open,
+            files,
+            span,
+            end,
+            at,
+            after: None,
+            keeps_history: false,
+            newest: BTreeMap::new(),
+            bytes: 0,
+            bytes_max,
+            final_below: Key::MIN,
+        }
+    }
+
+    /// Makes [`Self::next_version`] return all versions, in no particular order within a key.
+    pub(crate) fn with_history(self) -> Self {
+        Self { keeps_history: true, ..self }
     }
 
     /// Returns the next row, or `None` at the end of the span.
     pub(crate) async fn next(&mut self) -> Result<Option<Row>> {
+        while let Some(Version { key, timestamp, value }) = self.next_version().await? {
+            if let Some(value) = value {
+                return Ok(Some(Row { key, value, timestamp }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`Self::next`], but returns deletions too.
+    pub(crate) async fn next_version(&mut self) -> Result<Option<Version>> {
         loop {
-            while let Some(entry) = self.newest.first_entry().filter(|entry| *entry.key() < self.final_below) {
-                let (key, (timestamp, value)) = entry.remove_entry();
+            // The history of one key may not fit into memory, so it does not wait for the key's last file.
+            let is_ready = |key: &Key| *key < self.final_below || (self.keeps_history && *key == self.final_below);
+            if let Some(entry) = self.newest.first_entry().filter(|entry| is_ready(&entry.key().0)) {
+                let ((key, _), (timestamp, value)) = entry.remove_entry();
                 self.bytes -= row_bytes(&key, value.as_ref());
-                if let Some(value) = value {
-                    return Ok(Some(Row { key, value, timestamp }));
-                }
+                return Ok(Some(Version { key, timestamp, value }));
             }
             if self.final_below >= self.span.end {
                 if self.span.end == self.end {
@@ -189,20 +252,24 @@ impl RowReader {
     }
 
     fn add(&mut self, Version { key, timestamp, value }: Version) {
-        let is_hidden = self.newest.get(&key).is_some_and(|(newest, _)| *newest > timestamp);
-        if timestamp > self.at || !self.span.contains(&key) || is_hidden {
+        if timestamp > self.at || Some(timestamp) <= self.after || !self.span.contains(&key) {
+            return;
+        }
+        let position = (key, if self.keeps_history { timestamp } else { Timestamp::ZERO });
+        if self.newest.get(&position).is_some_and(|(newest, _)| *newest > timestamp) {
             return;
         }
         // A slice would keep its whole file in memory.
-        let value = value.as_deref().map(Bytes::copy_from_slice);
+        let ((key, rank), value) = (position, value.as_deref().map(Bytes::copy_from_slice));
         self.bytes += row_bytes(&key, value.as_ref());
-        if let Some((_, old)) = self.newest.insert(key.detached(), (timestamp, value)) {
+        if let Some((_, old)) = self.newest.insert((key.detached(), rank), (timestamp, value)) {
             self.bytes -= row_bytes(&key, old.as_ref());
         }
         // One key stays, so that each pass advances.
-        while self.bytes > self.bytes_max
-            && self.newest.len() > 1
-            && let Some((last, (_, dropped))) = self.newest.pop_last()
+        while let Some((((first, _), _), ((last, _), _))) =
+            self.newest.first_key_value().zip(self.newest.last_key_value())
+            && ((self.bytes > self.bytes_max && first != last) || *last >= self.span.end)
+            && let Some(((last, _), (_, dropped))) = self.newest.pop_last()
         {
             self.bytes -= row_bytes(&last, dropped.as_ref());
             self.span.end = last;
@@ -212,6 +279,8 @@ impl RowReader {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use futures::executor::block_on;
     use proptest::collection::{btree_set, vec};
     use proptest::prelude::*;
@@ -238,6 +307,8 @@ mod tests {
             };
             let expected: Vec<_> = (2..18).filter_map(replay).collect();
 
+            let history: BTreeSet<_> = files.iter().flatten().filter(|(key, _)| (2..18).contains(key)).copied().collect();
+
             files.sort();
             let files: Vec<Vec<Version>> = files.into_iter().map(|file| file.iter().map(version).collect()).collect();
             let open = move |_: &KeySpan| -> Files {
@@ -245,13 +316,19 @@ mod tests {
             };
             let span = KeySpan { start: Key::new(vec![2]), end: Key::new(vec![18]) };
             let bytes_max = rows_max * (ROW_OVERHEAD + 2);
-            let mut reader = RowReader::new(Box::new(open), span, Timestamp::from_wall(at.into()), bytes_max);
+            let mut reader = RowReader::new(Box::new(open.clone()), span.clone(), Timestamp::from_wall(at.into()), bytes_max);
             let mut actual = Vec::new();
             while let Some(row) = block_on(reader.next()).unwrap() {
                 prop_assert!(reader.bytes <= bytes_max);
                 actual.push(row);
             }
             prop_assert_eq!(actual, expected);
+
+            let mut reader = RowReader::new(Box::new(open), span, Timestamp::MAX, bytes_max).with_history();
+            let versions = std::iter::from_fn(|| block_on(reader.next_version()).unwrap());
+            let actual: Vec<_> = versions.map(|it| (it.key.as_bytes()[0], it.timestamp.wall as u8)).collect();
+            prop_assert!(actual.is_sorted_by_key(|(key, _)| key));
+            prop_assert_eq!(BTreeSet::from_iter(actual), history);
         }
     }
 }

@@ -7,6 +7,8 @@
 //!  manifests/ID              one per finished backup; refers to its last index file
 //!  data/ID/NAME.index        lists data files with their spans and checksums; refers to the previous index file
 //!  data/ID/NAME.data         MVCC versions
+//!  segments/START_END_LEVEL  one per segment of a continuous backup; lists its data files (see `log`)
+//!  changes/LEVEL/START_END_NAME.data
 //!  probes/NAME               exists briefly, to check that all nodes see the collection
 //! ```
 //!
@@ -16,9 +18,11 @@
 
 mod format;
 mod identity;
+mod log;
 mod manifest;
 mod merge;
 mod probe;
+mod writer;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,11 +37,14 @@ use serde::{Deserialize, Serialize};
 use self::format::Damage;
 pub(crate) use self::format::Version;
 use self::identity::Identity;
+pub use self::log::LogExtent;
+pub(crate) use self::log::{Segment, SegmentId};
 use self::manifest::IndexFile;
 pub use self::manifest::{BackupId, Manifest};
 pub(crate) use self::manifest::{DataFile, FileRef, IndexEntry, Layer, format_time};
 pub(crate) use self::merge::{BackupView, MERGE_BYTES, RowReader};
 pub use self::probe::observe;
+pub(crate) use self::writer::DataWriter;
 use crate::encryption::DecryptError;
 use crate::{BackupKey, BackupLocation, FileSizes, KeyId, Result, Storage, StorageError, StorageProvider};
 
@@ -58,6 +65,8 @@ pub(crate) struct Collection {
     key: Option<Arc<BackupKey>>,
     /// `None` before [`Self::identify`], and if no cluster has claimed the URL.
     identity: Option<Identity>,
+    /// Whether the log is ignored. It is before cluster version 16, because a node of 0.1 rejects the paths.
+    pub(crate) ignores_log: bool,
 }
 
 /// The content of the file `LATEST`. The file is written before the first manifest, so a collection that has manifests
@@ -90,6 +99,22 @@ fn data_directory(id: BackupId) -> String {
     format!("data/{id}")
 }
 
+/// The backup or the segment to which a new file belongs.
+#[derive(Clone, Copy)]
+pub(crate) enum Folder {
+    Backup(BackupId),
+    Segment(SegmentId),
+}
+
+impl Folder {
+    fn path(self, name: RequestId, extension: &str) -> String {
+        match self {
+            Self::Backup(id) => format!("{}/{name}.{extension}", data_directory(id)),
+            Self::Segment(id) => id.file_path(&format!("{name}.{extension}")),
+        }
+    }
+}
+
 /// Returns whether a collection can have a file or a directory at `path`.
 #[must_use]
 pub fn is_collection_path(path: &str) -> bool {
@@ -97,7 +122,7 @@ pub fn is_collection_path(path: &str) -> bool {
         [IDENTITY | LATEST | MANIFESTS | PROBES] => true,
         [MANIFESTS | "data", id] | ["data", id, _] => BackupId::parse(id).is_some(),
         [PROBES, name] => name.parse::<RequestId>().is_ok(),
-        _ => false,
+        _ => log::is_log_path(path),
     }
 }
 
@@ -114,7 +139,7 @@ impl Collection {
         };
         let storage = provider.open(&location.url).await?;
         let location = BackupLocation { url: storage.url().to_owned(), key_file: location.key_file.clone() };
-        Ok(Self { storage, provider: Arc::clone(provider), location, key, identity: None })
+        Ok(Self { storage, provider: Arc::clone(provider), location, key, identity: None, ignores_log: false })
     }
 
     pub(crate) fn url(&self) -> &str {
@@ -148,7 +173,10 @@ impl Collection {
     }
 
     async fn read(&self, path: &str) -> Result<Bytes> {
-        let content = self.storage.get(path).await?.ok_or_else(|| self.damaged(path, &Damage::Missing))?;
+        let Some(content) = self.storage.get(path).await? else {
+            self.check_not_merged(path).await?;
+            return Err(self.damaged(path, &Damage::Missing));
+        };
         metrics::counter!("flotilla_backup_read_bytes_total").increment(content.len() as u64);
         Ok(content)
     }
@@ -254,12 +282,27 @@ impl Collection {
         Ok(chain)
     }
 
-    /// Returns the manifest of the oldest backup that covers `at`.
+    /// Returns the newest time that can be restored.
+    pub(crate) async fn newest_time(&self) -> Result<Timestamp> {
+        let (backup, log) = (self.require_latest().await?.timestamp(), self.log().await?);
+        let reach = log.reach(backup);
+        match log.resumption(reach) {
+            None => Ok(reach),
+            Some(resumed) => Err(self.gap(reach, resumed)),
+        }
+    }
+
+    /// Returns the manifest of the oldest backup that covers `at`, or else of the newest one from which the log leads
+    /// there.
     pub(crate) async fn covering(&self, at: Timestamp) -> Result<Manifest> {
         let ids = self.ids().await?;
-        let id = match ids.iter().find(|id| id.timestamp() >= at) {
-            Some(id) => *id,
-            None => self.require_latest().await?,
+        let before = ids.iter().rfind(|id| id.timestamp() < at).copied();
+        let reach = self.log().await.map(|log| before.map(|id| log.reach(id.timestamp())))?;
+        let by_log = before.filter(|_| reach >= Some(at));
+        let id = match (ids.iter().find(|id| id.timestamp() >= at), by_log) {
+            (Some(id), _) => *id,
+            (None, Some(base)) => return self.manifest(base).await,
+            (None, None) => self.require_latest().await?,
         };
         let mut manifest = self.manifest(id).await?;
         while at < manifest.start.timestamp() && !manifest.is_full() {
@@ -269,9 +312,11 @@ impl Collection {
         if (manifest.start.timestamp()..=id.timestamp()).contains(&at) {
             return Ok(manifest);
         }
-        let neighbours =
-            [ids.iter().rfind(|id| id.timestamp() < at), Some(&manifest.start).filter(|id| id.timestamp() > at)];
-        let nearest: Vec<_> = neighbours.iter().flatten().map(|id| format_time(id.timestamp())).collect();
+        if let Some(base) = by_log {
+            return self.manifest(base).await;
+        }
+        let neighbours = [reach, Some(manifest.start.timestamp()).filter(|start| *start > at)];
+        let nearest: Vec<_> = neighbours.into_iter().flatten().map(format_time).collect();
         Err(SystemError::Rejected(format!(
             "no backup in {} covers {}: the nearest time that --as-of accepts is {} (see `flotilla backup ls`)",
             self.url(),
@@ -352,13 +397,13 @@ impl Collection {
     /// Writes a data file of `versions`, which are ordered by key. Returns `None` if there are none.
     pub(crate) async fn write_data(
         &self,
-        id: BackupId,
+        folder: Folder,
         name: RequestId,
         versions: &[Version],
     ) -> Result<Option<DataFile>> {
         let Some((first, last)) = versions.first().zip(versions.last()) else { return Ok(None) };
         let keys = KeySpan { start: first.key.detached(), end: last.key.next() };
-        let file = self.write(format!("{}/{name}.data", data_directory(id)), format::encode_versions(versions)).await?;
+        let file = self.write(folder.path(name, "data"), format::encode_versions(versions)).await?;
         Ok(Some(DataFile { file, keys, versions: versions.len() as u64 }))
     }
 
@@ -370,8 +415,7 @@ impl Collection {
         entries: Vec<IndexEntry>,
     ) -> Result<FileRef> {
         let index = IndexFile { previous: manifest.index.clone(), entries };
-        let path = format!("{}/{name}.index", data_directory(manifest.id));
-        let file = self.write(path, to_json(&index)).await?;
+        let file = self.write(Folder::Backup(manifest.id).path(name, "index"), to_json(&index)).await?;
         manifest.index = Some(file.clone());
         for data in index.entries.iter().filter_map(|entry| entry.data.as_ref()) {
             manifest.files += 1;

@@ -16,11 +16,10 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use flotilla_kv::KvError;
 use flotilla_system::jobs::{JobContext, JobId, JobKind, JobUpdate, counted};
-use flotilla_system::registry::Registry;
 use flotilla_system::repair::{REPAIR_SERVICES, REPAIR_SQL};
 use flotilla_system::{SystemError, nodes};
 use flotilla_types::KeySpan;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +29,7 @@ use crate::environment::Environment;
 use crate::payload::{BackupMode, Payload};
 use crate::protection::{self, Owner};
 use crate::tasks::{Dispatcher, Export, Work};
-use crate::{BackupId, Manifest, Result, access, loading, schedule};
+use crate::{BackupId, Manifest, Result, StandbyState, access, loading, schedule, standby};
 
 /// Limits how long a paused job can block MVCC garbage collection. The job fails if it is resumed too late.
 const PROTECTION_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -127,7 +126,12 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
         status.extend(schedule::after_backup(env, context, &collection, name, manifest).await?);
     }
     protection::release_for_job(env, context).await?;
-    context.update(JobUpdate::default().progress(1.0, status.join("; ")).finish()).await
+    let update = &JobUpdate::default().progress(1.0, status.join("; ")).finish();
+    context
+        .transact(|txn| async move {
+            standby::remove_in(&txn, |it| it.state == StandbyState::Promoted).await.map(|()| update.clone())
+        })
+        .await
 }
 
 /// Waits for the repairs after a recovery from a lost quorum. A backup from before their end would hold indexes that
@@ -148,7 +152,7 @@ async fn wait_for_repairs(env: &Environment, context: &JobContext) -> Result<()>
 }
 
 /// Chooses the end of a backup, and waits until it has passed.
-async fn choose_end(env: &Environment) -> Result<BackupId> {
+pub(crate) async fn choose_end(env: &Environment) -> Result<BackupId> {
     // No write that has been acknowledged is ahead of this node's clock by more than the maximum offset.
     let clock = env.router.clock();
     let id = BackupId::above(clock.now().map_err(KvError::Clock)?.plus(clock.max_offset()));
@@ -171,8 +175,6 @@ async fn plan(
             collection.url()
         )));
     }
-    // Other nodes may have written the formats of a version of which this one has not heard yet.
-    let active = Registry::read(&env.router, env.deadline()).await?.versions.active;
     let full = Manifest {
         id,
         start: id,
@@ -180,18 +182,19 @@ async fn plan(
         incrementals: 0,
         collection: collection.id()?.to_owned(),
         cluster: env.cluster.clone(),
-        cluster_version: env.router.cluster_version().max(active).0,
+        cluster_version: env.cluster_version().await?,
         schedule: if let BackupMode::Scheduled { name, .. } = mode { Some(name.clone()) } else { None },
         files: 0,
         versions: 0,
         bytes: 0,
         index: None,
     };
-    let previous = match protect_previous(env, job, collection).await {
-        Ok(previous) => previous,
-        Err(error) if error.is_transient() => return Err(error),
-        Err(error) if *mode == BackupMode::Incremental => return Err(needs_full_backup(&error.to_string())),
-        Err(_) => return Owner::Job(job).protect(env, job, id, PROTECTION_LIFETIME).await.map(|()| full),
+    let has_log = matches!(mode, BackupMode::Scheduled { has_log: true, .. });
+    let previous = match OptionFuture::from((!has_log).then(|| protect_previous(env, job, collection))).await {
+        Some(Ok(previous)) => previous,
+        Some(Err(error)) if error.is_transient() => return Err(error),
+        Some(Err(error)) if *mode == BackupMode::Incremental => return Err(needs_full_backup(&error.to_string())),
+        Some(Err(_)) | None => return Owner::Job(job).protect(env, job, id, PROTECTION_LIFETIME).await.map(|()| full),
     };
     // A full backup also includes the changes since the previous backup, so that any time between them can be restored.
     let full = Manifest { start: previous.id, ..full };
@@ -239,7 +242,7 @@ fn extends_chain(mode: &BackupMode, previous: &Manifest, id: BackupId) -> Result
         BackupMode::Incremental => {
             Err(needs_full_backup(&format!("the last one already has {INCREMENTALS_MAX} incremental backups")))
         }
-        BackupMode::Scheduled { name, full_after } => Ok(has_capacity
+        BackupMode::Scheduled { name, full_after, .. } => Ok(has_capacity
             && previous.schedule.as_ref() == Some(name)
             && id.timestamp().since(previous.full.timestamp()) < *full_after),
     }
@@ -255,7 +258,7 @@ async fn export_etcd_logs(
     let (job, end) = (context.job().id, checkpoint.manifest.id);
     env.router.wait_for(end.timestamp(), env.deadline()).await?;
     let probe = collection.append_index(&mut checkpoint.manifest, env.router.request_id()?, Vec::new()).await?;
-    let work = &Work::Export(Export { layer: Layer::EtcdLogs, start: end, end, probe });
+    let work = &Work::Export(Export { layer: Layer::EtcdLogs, start: end, end, probe, is_segment: false });
     let reports = Dispatcher { env, job, collection, work, files: &[] }.run(std::mem::take(&mut checkpoint.etcd_logs));
     let entries = reports.try_collect::<Vec<_>>().await?.into_iter().filter_map(|progress| progress.entry).collect();
     collection.append_index(&mut checkpoint.manifest, env.router.request_id()?, entries).await?;
@@ -277,7 +280,7 @@ async fn export(
     let total = checkpoint.spans_done + spans.iter().map(Vec::len).sum::<usize>();
     // A new index file serves as the probe. Unlike a file in `probes`, it is encrypted and needs no clean-up.
     let probe = collection.append_index(&mut checkpoint.manifest, env.router.request_id()?, Vec::new()).await?;
-    let work = |layer| Work::Export(Export { layer, start, end, probe: probe.clone() });
+    let work = |layer| Work::Export(Export { layer, start, end, probe: probe.clone(), is_segment: false });
     let (job, works) = (context.job().id, layers.into_iter().map(work).collect::<Vec<_>>());
     let mut streams = Vec::new();
     for (work, spans) in works.iter().zip(spans) {

@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_system::placement::PlacementHandle;
+use flotilla_system::registry::Registry;
 use flotilla_system::settings::{self, ClusterSettings};
 use flotilla_system::{RangeIds, records};
 use flotilla_types::budget::Budget;
-use flotilla_types::{ClusterId, Key, NodeId, SplitExpiry, Timestamp};
+use flotilla_types::{ClusterId, GcTtl, Key, NodeId, SplitExpiry, Timestamp};
 
 use self::throttle::Throttle;
 use self::workers::WORKER_BYTES;
-pub(crate) use self::workers::WorkerPool;
+pub(crate) use self::workers::{WorkerPool, Workers};
 use crate::{BackupPeers, Result, SqlCatalog, StorageProvider};
 
 /// Time limit for one step of a job. The job runner repeats a job from its checkpoint after a timeout.
@@ -36,6 +37,12 @@ pub struct BackupConfig {
     pub workers: usize,
     /// The memory for the file indexes, SQL catalogs and session keys of all restores of the node, in bytes.
     pub metadata_bytes: usize,
+    /// The number of segments of a continuous backup that are merged into one. At least 2.
+    pub merged_segments: usize,
+    /// The minimum time for which a segment is kept if it was merged, so that its readers need not start again.
+    pub segment_lifetime: Duration,
+    /// How often a continuous backup moves its protection, which sends a request to every range.
+    pub protect_interval: Duration,
 }
 
 impl BackupConfig {
@@ -50,6 +57,10 @@ impl BackupConfig {
             split_lifetime: Duration::from_secs(600),
             workers: (bytes / WORKER_BYTES).max(1),
             metadata_bytes: bytes,
+            merged_segments: 16,
+            segment_lifetime: Duration::from_secs(600),
+            // Half of the lowest `gc.ttl`, so that the protection holds back nothing while the backup keeps up.
+            protect_interval: GcTtl::MIN / 2,
         }
     }
 }
@@ -105,6 +116,13 @@ impl Environment {
         Ok(settings)
     }
 
+    /// Returns the cluster version for a manifest. Other nodes may have written the formats of a version of which this
+    /// one has not heard yet.
+    pub(crate) async fn cluster_version(&self) -> Result<u32> {
+        let active = Registry::read(&self.router, self.deadline()).await?.versions.active;
+        Ok(self.router.cluster_version().max(active).0)
+    }
+
     /// Pauses a worker for `bytes` of data, which took `read_time` to read from the cluster.
     pub(crate) async fn pause(&self, bytes: usize, read_time: Duration) {
         self.router.clock().sleep(self.throttle.pause(bytes, read_time, self.mono())).await;
@@ -113,12 +131,16 @@ impl Environment {
     /// Makes a range start at `key`, for a restore.
     pub(crate) async fn split(&self, key: &Key) -> Result<()> {
         let right = self.range_ids.next(&self.router, self.deadline()).await?;
-        let expiry = SplitExpiry::after(Timestamp::from_wall(records::now(&self.router)), self.config.split_lifetime);
+        let expiry = SplitExpiry::after(self.now(), self.config.split_lifetime);
         Ok(self.router.split_until(&key.detached(), right, expiry, self.deadline()).await.map(drop)?)
     }
 
     pub(crate) fn mono(&self) -> Duration {
         self.router.clock().mono()
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp::from_wall(records::now(&self.router))
     }
 
     /// Returns the deadline for a step that starts now.

@@ -68,6 +68,15 @@ impl Destination<'_> {
         .await
     }
 
+    /// Makes the ranges reject writes, and waits for the transactions that have already written there.
+    pub(super) async fn make_read_only(&self) -> Result<()> {
+        self.set_phase(RestorePhase::ReadOnly).await?;
+        self.for_each_range(|span| async move {
+            Ok(self.env.router.first_offline_row(self.job.0, &span, self.env.deadline()).await?.resume)
+        })
+        .await
+    }
+
     /// Fails if a range is no longer offline. A recovery from a lost quorum causes that, and may have lost its rows.
     pub(super) async fn check_still_offline(&self) -> Result<()> {
         self.for_each_range(|span| async move {
@@ -86,12 +95,16 @@ impl Destination<'_> {
         Ok(())
     }
 
-    /// Takes the ranges offline, and fails if a client has written to them since [`Self::check_empty`].
-    pub(super) async fn take_offline(&self) -> Result<()> {
+    /// Takes the ranges offline, and fails if a client has written to them since [`Self::check_empty`]. A standby
+    /// deletes the rows of unused etcd keyspaces, because the primary may yet create and drop one of the same name.
+    pub(super) async fn take_offline(&self, is_standby: bool) -> Result<()> {
         self.set_phase(RestorePhase::Loading).await?;
         self.for_each_range(|span| async move {
             let page = self.env.router.first_offline_row(self.job.0, &span, self.env.deadline()).await?;
-            require_empty(&page.rows, page.resume)
+            let next = require_empty(&page.rows, page.resume)?;
+            let unused: Vec<_> = page.rows.into_iter().filter(|_| is_standby).map(|row| (row.key, None)).collect();
+            self.env.router.restore_rows(self.job.0, 0, &unused, self.env.deadline()).await?;
+            Ok(next)
         })
         .await
     }
@@ -140,7 +153,7 @@ impl Destination<'_> {
     /// Sets the phase of the first range of `rest`, and returns that range's end key.
     async fn set_range_phase(&self, rest: &KeySpan, phase: RestorePhase) -> std::result::Result<Key, KvError> {
         let span = self.spans.iter().find(|span| span.covers(rest)).expect("the range is part of a span");
-        let state = RestoreState { job: self.job.0, phase };
+        let state = RestoreState::new(self.job.0, phase);
         self.env.router.set_restore_state(span, &rest.start, state, self.env.deadline()).await
     }
 }

@@ -1,9 +1,10 @@
 //! Maps the keys and policies of a backup to those of the cluster. This module does no I/O.
 
 use flotilla_placement::PolicySet;
+use flotilla_system::auth::SpanSet;
 use flotilla_types::{KeySpan, keys};
 
-use crate::etcd::RestoredKeyspace;
+use crate::etcd::{self, Keyspaces, RestoredKeyspace};
 use crate::tasks::KeyMap;
 use crate::{PrefixRewrite, RestoreTarget, SqlPlan};
 
@@ -27,7 +28,7 @@ impl Plan {
                 unchanged.extend(keyspaces.iter().map(|keyspace| keyspace.source.span()));
                 unchanged.push(keys::user_span());
             }
-            RestoreTarget::Table(_) => {}
+            RestoreTarget::Table(_) | RestoreTarget::Tables(_) | RestoreTarget::Database { .. } => {}
             RestoreTarget::EtcdKeyspace { .. } => {
                 for RestoredKeyspace { source, destination, .. } in keyspaces {
                     let rewrite = PrefixRewrite { from: source.span().start, to: destination.span().start };
@@ -45,6 +46,25 @@ impl Plan {
         destinations.extend_from_slice(&unchanged);
         let is_cluster = *target == RestoreTarget::Cluster;
         Self { keys: KeyMap::new(rewrites, unchanged), destinations, renamed, is_cluster }
+    }
+
+    /// Returns the plan of a standby, which copies all keys as they are. It cannot know which will be used.
+    pub(super) fn following(self) -> Self {
+        let mut destinations = vec![KeySpan { start: keys::SQL_TABLES, end: keys::SQL_TEMPORARY }];
+        destinations.extend(flotilla_coordination::message_spans());
+        destinations.extend([etcd::SPAN, keys::user_span()]);
+        Self { keys: KeyMap::new(Vec::new(), destinations.clone()), destinations, ..self }
+    }
+
+    /// Returns the plan of a standby's last step. It loads the logs of the etcd keyspaces, and deletes the keys that a
+    /// restore leaves out.
+    pub(super) fn promoting(self, keyspaces: &Keyspaces, incomplete: &[KeySpan]) -> Self {
+        let omitted: Vec<_> = keyspaces.omitted.iter().map(|(span, _)| span).chain(incomplete).cloned().collect();
+        let logs = keyspaces.restored.iter().map(|keyspace| keyspace.source.log_span());
+        let mut keys =
+            KeyMap::new(Vec::new(), SpanSet::from(logs.chain(omitted.clone()).collect::<Vec<_>>()).spans().to_vec());
+        keys.exclude(&omitted);
+        Self { keys, ..self.following() }
     }
 
     /// Leaves out `spans`, which another restore was loading at the restore time. Returns a note for each that matters.

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use flotilla_system::SystemError;
 use flotilla_system::jobs::JobId;
-use flotilla_types::{KeySpan, NodeId};
+use flotilla_types::{Key, KeySpan, NodeId};
 use futures::stream::{self, BoxStream, SelectAll};
 use futures::{StreamExt, TryStreamExt};
 
-use super::message::{Progress, Report, Request, Spans, Task, Work, decode, encode};
+use super::message::{Captured, Progress, Report, Request, Spans, Task, Work, decode, encode};
 use super::{reports_of, run};
 use crate::Result;
 use crate::collection::{Collection, DataFile};
@@ -75,21 +75,12 @@ impl<'a> Dispatcher<'a> {
         stream::try_unfold(rounds, next).boxed()
     }
 
-    /// Chooses a node for each of `spans`, among `nodes`, which include this one.
-    async fn assign(self, spans: Spans, nodes: &[NodeId]) -> BTreeMap<NodeId, Spans> {
-        let choose = |(number, span): (usize, KeySpan)| async move {
-            let node = match self.work.first_key(&span) {
-                Some(key) => self.env.router.leaseholder(&key).await.ok().map(NodeId::from),
-                None => Some(nodes[number % nodes.len()]),
-            };
-            (node.filter(|node| nodes.contains(node)).unwrap_or(self.env.node), (number, span))
-        };
-        let mut choices = stream::iter(spans).map(choose).buffered(CONCURRENT_LOOKUPS);
-        let mut by_node = BTreeMap::<NodeId, Spans>::new();
-        while let Some((node, span)) = choices.next().await {
-            by_node.entry(node).or_default().push(span);
+    /// Runs a [`Work::Capture`] on `node`.
+    pub(crate) async fn capture(self, node: NodeId, spans: Spans) -> Result<Captured> {
+        match self.run_task(node, spans).try_next().await? {
+            Some(Report::Captured(captured)) => Ok(captured),
+            _ => Err(SystemError::Rejected(format!("node {} has not reported its changes", node.0))),
         }
-        by_node
     }
 
     /// Runs `concurrency` tasks at a time on `node`, until they have done `spans` or one of them fails.
@@ -127,12 +118,34 @@ impl<'a> Dispatcher<'a> {
     }
 }
 
+/// Chooses a node for each of `spans`, among `nodes`, which include this one: the leaseholder of its `first_key`.
+pub(crate) async fn assign(
+    env: &Environment,
+    spans: Spans,
+    nodes: &[NodeId],
+    first_key: &(dyn Fn(&KeySpan) -> Option<Key> + Sync),
+) -> BTreeMap<NodeId, Spans> {
+    let choose = |(number, span): (usize, KeySpan)| async move {
+        let node = match first_key(&span) {
+            Some(key) => env.router.leaseholder(&key).await.ok().map(NodeId::from),
+            None => Some(nodes[number % nodes.len()]),
+        };
+        (node.filter(|node| nodes.contains(node)).unwrap_or(env.node), (number, span))
+    };
+    let mut choices = stream::iter(spans).map(choose).buffered(CONCURRENT_LOOKUPS);
+    let mut by_node = BTreeMap::<NodeId, Spans>::new();
+    while let Some((node, span)) = choices.next().await {
+        by_node.entry(node).or_default().push(span);
+    }
+    by_node
+}
+
 impl Rounds<'_> {
     async fn next(&mut self) -> Result<Option<Progress>> {
         loop {
             match self.reports.next().await {
                 // A keepalive from a task that has no worker yet.
-                Some((_, Ok(Report::Waiting))) => {}
+                Some((_, Ok(Report::Waiting | Report::Captured(_)))) => {}
                 Some((node, Ok(Report::Progress(progress)))) => {
                     self.record(node, &progress)?;
                     return Ok(Some(*progress));
@@ -187,7 +200,7 @@ impl Rounds<'_> {
         nodes.retain(|node| self.failed_rounds.get(node).is_none_or(|count| *count < FAILED_ROUNDS_MAX));
         nodes.push(env.node);
         let spans = self.remaining.iter().map(|(number, span)| (*number, span.clone())).collect();
-        for (node, spans) in dispatcher.assign(spans, &nodes).await {
+        for (node, spans) in assign(env, spans, &nodes, &|span| dispatcher.work.first_key(span)).await {
             self.assigned.extend(spans.iter().map(|(number, _)| (*number, node)));
             self.reports.push(dispatcher.run_on(node, &spans, concurrency));
         }

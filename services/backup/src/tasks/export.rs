@@ -2,12 +2,12 @@
 
 use flotilla_kv::{ChangeScan, ScanRequest};
 use flotilla_system::auth;
-use flotilla_types::{Change, Key, KeySpan, Row, Timestamp, WorkClass, keys};
+use flotilla_types::{Key, KeySpan, Timestamp, WorkClass};
 
 use super::message::{Export, Progress, Reporter, Spans};
-use crate::Result;
-use crate::collection::{Collection, IndexEntry, Layer, Version};
+use crate::collection::{Collection, DataWriter, IndexEntry, Layer, Version};
 use crate::environment::Environment;
+use crate::{Result, etcd};
 
 /// The position within a span.
 enum Cursor {
@@ -74,16 +74,8 @@ impl Exporter<'_> {
                 break;
             }
         }
-        remove_token_key(&mut versions)?;
-        if self.work.layer == Layer::EtcdLogs {
-            // A restore to an earlier time needs the leases too, although keepalives have rewritten them since.
-            let leases = versions.iter_mut().filter(|version| flotilla_etcd::reset::is_lease_row(&version.key));
-            leases.for_each(|version| version.timestamp = Timestamp::ZERO);
-        } else {
-            // A log shares a range with other keys until its sequencer has split it off.
-            versions.retain(|version| keys::etcd_parts(&version.key).is_none_or(|(_, row)| row < keys::ETCD_LOG));
-        }
-        let data = self.collection.write_data(self.work.end, env.router.request_id()?, &versions).await?;
+        prepare(self.work.layer, &mut versions)?;
+        let data = self.collection.write_data(self.work.folder(), env.router.request_id()?, &versions).await?;
         let completed = KeySpan::new(first_key, cursor.position().min(&span.end).detached()).ok();
         Ok(IndexEntry { layer: self.work.layer, completed, data })
     }
@@ -91,25 +83,51 @@ impl Exporter<'_> {
     async fn read_page(&self, cursor: &mut Cursor) -> Result<Vec<Version>> {
         let (router, start) = (&self.env.router.in_class(WorkClass::Background), self.work.start.timestamp());
         match cursor {
-            Cursor::Snapshot(rest) => {
-                let (span, bytes_max) = (rest.clone(), self.env.config.batch_bytes as u64);
-                let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max, at: Some(start) };
-                let chunk = router.scan(request, self.env.deadline()).await?;
-                rest.start = chunk.resume.unwrap_or_else(|| rest.end.clone());
-                let version = |Row { key, value, timestamp }| Version { key, timestamp, value: Some(value) };
-                Ok(chunk.rows.into_iter().map(version).collect())
-            }
+            Cursor::Snapshot(rest) => read_snapshot(self.env, rest, start).await,
             Cursor::Changes(scan) => {
                 let (changes, _) = scan.next_page(router, start, self.work.end.timestamp()).await?;
-                let version = |Change { key, value, timestamp, .. }| Version { key, timestamp, value };
-                Ok(changes.into_iter().map(version).collect())
+                Ok(changes.into_iter().map(Version::from).collect())
             }
         }
     }
 }
 
-/// Removes the key that signs tokens. Otherwise, read access to a backup would be enough to forge a login.
-fn remove_token_key(versions: &mut [Version]) -> Result<()> {
+/// Reads one page of `rest` as of `at`, and removes its keys from `rest`.
+async fn read_snapshot(env: &Environment, rest: &mut KeySpan, at: Timestamp) -> Result<Vec<Version>> {
+    let (span, bytes_max) = (rest.clone(), env.config.batch_bytes as u64);
+    let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max, at: Some(at) };
+    let chunk = env.router.in_class(WorkClass::Background).scan(request, env.deadline()).await?;
+    rest.start = chunk.resume.unwrap_or_else(|| rest.end.clone());
+    Ok(chunk.rows.into_iter().map(Version::from).collect())
+}
+
+/// Passes the ends of the etcd logs as of `at` to `writer`.
+pub(crate) async fn read_etcd_logs(env: &Environment, at: Timestamp, writer: &mut DataWriter<'_>) -> Result<()> {
+    let mut tails = flotilla_etcd::admin::log_tails(&env.router, at, env.deadline()).await?;
+    tails.sort();
+    for mut rest in tails {
+        while rest.start < rest.end {
+            let mut versions = read_snapshot(env, &mut rest, at).await?;
+            prepare(Layer::EtcdLogs, &mut versions)?;
+            for version in versions {
+                writer.push(version).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Gives the versions that were read from the cluster the form that they have in a file of `layer`.
+pub(super) fn prepare(layer: Layer, versions: &mut Vec<Version>) -> Result<()> {
+    if layer == Layer::EtcdLogs {
+        // A restore to an earlier time needs the leases too, although keepalives have rewritten them since.
+        let leases = versions.iter_mut().filter(|version| flotilla_etcd::reset::is_lease_row(&version.key));
+        leases.for_each(|version| version.timestamp = Timestamp::ZERO);
+        return Ok(());
+    }
+    // A log shares a range with other keys until its sequencer has split it off.
+    versions.retain(|version| !etcd::is_in_log(&version.key));
+    // With the key that signs tokens, read access to a backup would be enough to forge a login.
     let users = auth::catalog_key();
     for version in versions.iter_mut().filter(|version| version.key == users) {
         version.value = version.value.as_deref().map(auth::export).transpose()?;

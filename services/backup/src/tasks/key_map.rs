@@ -74,11 +74,13 @@ impl KeyMap {
         Some(mapping.apply((&span.start).max(&mapping.source.start)))
     }
 
-    /// Returns the key in the cluster for a key of the backup, or `None` if it is not restored.
+    /// Returns whether a key of the backup is left out although it has a destination.
+    pub(super) fn excludes(&self, key: &Key) -> bool {
+        self.excluded.iter().any(|span| span.contains(key))
+    }
+
+    /// Returns the key in the cluster for a key of the backup, or `None` if it has no mapping.
     pub(super) fn destination(&self, key: &Key) -> Option<Key> {
-        if self.excluded.iter().any(|span| span.contains(key)) {
-            return None;
-        }
         self.mapping_from(key).filter(|mapping| mapping.source.contains(key)).map(|mapping| mapping.apply(key))
     }
 }

@@ -11,14 +11,14 @@ use bytes::Bytes;
 use flotilla_kv::{Backoff, KvError};
 use flotilla_system::SystemError;
 use flotilla_system::jobs::JobId;
-use flotilla_types::{Key, Limits, Timestamp, keys};
+use flotilla_types::{Key, Limits, SafetyRule, Timestamp, keys};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::message::{Load, Progress, Reporter, Spans};
-use crate::Result;
-use crate::collection::{BackupView, MERGE_BYTES, RowReader};
+use crate::collection::{BackupView, MERGE_BYTES, RowReader, Version};
 use crate::environment::Environment;
+use crate::{Result, etcd};
 
 const BATCH_ROWS_MAX: usize = 2048;
 /// The number of writes that one task has in flight.
@@ -70,7 +70,7 @@ struct Loaded {
 
 /// The rows of one write, with their keys in the cluster.
 struct Batch {
-    rows: Vec<(Key, Bytes)>,
+    rows: Vec<(Key, Option<Bytes>)>,
     bytes: usize,
     /// The key in the backup of the last row.
     last_source: Key,
@@ -143,16 +143,21 @@ impl Loader<'_> {
         let mut batch = Batch { rows: Vec::new(), bytes: 0, last_source: Key::MIN };
         while batch.bytes < self.env.config.batch_bytes
             && batch.rows.len() < BATCH_ROWS_MAX
-            && let Some(row) = reader.next().await?
+            && let Some(Version { key: source, timestamp, value }) = reader.next_version().await?
         {
-            let version = (row.key, row.timestamp);
+            let Load { keys, step, after, began, skips_etcd_logs, .. } = self.work;
             // The owner of the job has written the heads of etcd keyspaces.
-            let is_head = keys::etcd_parts(&version.0).is_some_and(|(_, row)| row == keys::ETCD_HEAD);
-            let is_omitted = is_head || self.ephemeral.contains(&version);
-            if let Some(key) = self.work.keys.destination(&version.0).filter(|_| !is_omitted) {
+            let is_head = keys::etcd_parts(&source).is_some_and(|(_, row)| row == keys::ETCD_HEAD);
+            let is_skipped =
+                is_head || (*skips_etcd_logs && etcd::is_in_log(&source)) || (value.is_none() && after.is_none());
+            let Some(key) = keys.destination(&source).filter(|_| !is_skipped) else { continue };
+            let version = (source, timestamp);
+            let value = value.filter(|_| !keys.excludes(&version.0) && !self.ephemeral.contains(&version));
+            // A standby may have an earlier value of the key.
+            if value.is_some() || *step > 0 {
                 check_length(&version.0, &key)?;
-                let value = flotilla_coordination::restored_value(&key, row.value, self.work.began);
-                batch.bytes += key.as_bytes().len() + value.len();
+                let value = value.map(|value| flotilla_coordination::restored_value(&key, value, *began));
+                batch.bytes += key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len);
                 batch.rows.push((key, value));
                 batch.last_source = version.0;
             }
@@ -162,9 +167,10 @@ impl Loader<'_> {
 
     async fn write_batch(&self, batch: Batch) -> Result<Loaded> {
         let (router, deadline) = (&self.env.router, self.env.deadline());
+        let step = if router.follows(SafetyRule::StandbySteps) { self.work.step } else { self.work.step.min(1) };
         let (mut rest, mut backoff) = (&batch.rows[..], OVERLOAD_BACKOFF);
         while !rest.is_empty() {
-            match router.restore_rows(self.job.0, rest, deadline).await {
+            match router.restore_rows(self.job.0, step, rest, deadline).await {
                 Ok(written) => rest = &rest[written..],
                 // This is routine: a store that falls behind rejects a restore's writes before those of clients.
                 Err(KvError::Overloaded { .. }) if self.env.mono() < deadline => router.back_off(&mut backoff).await,

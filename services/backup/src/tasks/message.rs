@@ -1,6 +1,8 @@
 //! The messages between the owner of a job and the nodes that run its tasks. They are encoded as JSON, like the index
 //! entries that they carry. A node that cannot decode a task fails it, and the owner then runs it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use flotilla_system::SystemError;
 use flotilla_system::jobs::JobId;
@@ -11,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::key_map::KeyMap;
-use crate::collection::{BackupView, Collection, DataFile, FileRef, IndexEntry, Layer};
+use crate::collection::{BackupView, Collection, DataFile, FileRef, Folder, IndexEntry, Layer, SegmentId};
 use crate::environment::Environment;
 use crate::{BackupId, BackupLocation, Result};
 
@@ -23,7 +25,7 @@ pub(super) enum Request {
 }
 
 /// Spans of the backup, each with the number by which the owner knows it.
-pub(super) type Spans = Vec<(usize, KeySpan)>;
+pub(crate) type Spans = Vec<(usize, KeySpan)>;
 
 /// Work for one node, which processes the spans one after the other.
 #[derive(Serialize, Deserialize)]
@@ -44,6 +46,28 @@ pub(crate) enum Work {
     /// Reads and decodes the files whose first key lies in the span.
     Verify,
     Load(Load),
+    /// Writes the changes that the node has in memory. All spans share one report.
+    Capture(Capture),
+}
+
+/// A part of a segment of a continuous backup.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Capture {
+    pub(crate) segment: SegmentId,
+    /// See [`Export::probe`].
+    pub(crate) probe: FileRef,
+    /// For how long the node collects the changes for the next segment.
+    pub(crate) linger: Duration,
+}
+
+/// The result of a [`Capture`]. Its files have all changes of the spans that it does not list.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Captured {
+    pub(crate) files: Vec<DataFile>,
+    /// The spans that are resolved, but whose changes must be exported.
+    pub(crate) missed: Vec<KeySpan>,
+    /// The spans for which the task must be repeated.
+    pub(crate) unresolved: Vec<KeySpan>,
 }
 
 /// Writes the versions of one layer to data files.
@@ -54,6 +78,16 @@ pub(crate) struct Export {
     pub(crate) end: BackupId,
     /// An index file that the owner has just written. A node that can read it has the same storage and the same key.
     pub(crate) probe: FileRef,
+    /// Whether the files belong to a segment instead of a backup.
+    #[serde(default)]
+    pub(crate) is_segment: bool,
+}
+
+impl Export {
+    pub(super) const fn folder(&self) -> Folder {
+        let Self { start, end, .. } = *self;
+        if self.is_segment { Folder::Segment(SegmentId { start, end, level: 0 }) } else { Folder::Backup(end) }
+    }
 }
 
 /// Writes the rows of a chain of backups to offline ranges.
@@ -68,11 +102,22 @@ pub(crate) struct Load {
     pub(crate) backups: usize,
     /// Whether the backup may have ephemeral keys of coordination sessions, which are not restored.
     pub(crate) has_session_keys: bool,
+    /// The step of a standby, from 1, and zero in any other restore. A standby deletes the rows that others omit.
+    #[serde(default)]
+    pub(crate) step: u64,
+    /// See [`BackupView::after`].
+    #[serde(default)]
+    pub(crate) after: Option<Timestamp>,
+    /// Whether the logs of etcd keyspaces are left out. A standby loads them only when it is promoted.
+    #[serde(default)]
+    pub(crate) skips_etcd_logs: bool,
 }
 
 impl Load {
     pub(super) fn view(&self, env: &Environment, collection: &Collection, files: Vec<DataFile>) -> BackupView {
-        BackupView::of_task(collection.clone(), files, self.backups, self.at, &env.metadata)
+        let mut view = BackupView::new(collection.clone(), files, self.at, &env.metadata);
+        view.after = self.after;
+        view
     }
 }
 
@@ -83,13 +128,14 @@ impl Work {
             Self::Export(_) => "export",
             Self::Verify => "verify",
             Self::Load(_) => "load",
+            Self::Capture(_) => "capture",
         }
     }
 
     /// Returns the key of the cluster whose leaseholder should do the work on `span`, or `None` if any node can.
     pub(super) fn first_key(&self, span: &KeySpan) -> Option<Key> {
         match self {
-            Self::Export(_) => Some(span.start.clone()),
+            Self::Export(_) | Self::Capture(_) => Some(span.start.clone()),
             Self::Verify => None,
             Self::Load(load) => load.keys.first_destination(span),
         }
@@ -100,6 +146,7 @@ impl Work {
         let is_needed = |keys: &KeySpan| spans.iter().any(|(_, span)| span.overlaps(keys));
         let (work, sessions) = match self {
             Self::Export(export) => (Self::Export(export.clone()), None),
+            Self::Capture(capture) => (Self::Capture(capture.clone()), None),
             Self::Verify => (Self::Verify, None),
             Self::Load(load) => (
                 Self::Load(Load { keys: load.keys.restricted_to(is_needed), ..*load }),
@@ -117,6 +164,7 @@ pub(super) enum Report {
     /// The task has no worker yet. This shows that its node still responds.
     Waiting,
     Progress(Box<Progress>),
+    Captured(Captured),
 }
 
 /// Reports that the work on a prefix of a span is durable. The reports of one span are in key order.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  the job's owner                            each node, including the owner
-//!  `dispatch` ───── Task: spans and Work ───► `export`, `verify` or `load`
+//!  `dispatch` ───── Task: spans and Work ───► `export`, `capture`, `verify` or `load`
 //!  checkpoint ◄──── Progress, Progress, ... ──┘
 //! ```
 //!
@@ -10,6 +10,7 @@
 //! itself. The node stores nothing about it. Running a task twice is harmless: data files have unique names, and
 //! belong to the backup only once the owner has indexed them. The ranges reject writes from a restore's earlier stages.
 
+mod capture;
 mod dispatch;
 mod export;
 mod key_map;
@@ -22,6 +23,7 @@ use std::future::ready;
 use bytes::Bytes;
 use flotilla_kv::FallibleStream;
 use flotilla_system::SystemError;
+use flotilla_system::jobs::JobId;
 use flotilla_types::budget::Consumer;
 use flotilla_types::{KeySpan, NodeId, keys};
 use futures::channel::mpsc;
@@ -29,13 +31,14 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 
-pub(crate) use self::dispatch::Dispatcher;
+pub(crate) use self::dispatch::{Dispatcher, assign};
+pub(crate) use self::export::read_etcd_logs;
 pub(crate) use self::key_map::KeyMap;
-pub(crate) use self::message::{Export, Load, Work};
+pub(crate) use self::message::{Capture, Export, Load, Spans, Work};
 use self::message::{Report, Reporter, Request, Task, decode, encode};
 use crate::Result;
 use crate::collection::{Collection, is_collection_path};
-use crate::environment::{Environment, WorkerPool};
+use crate::environment::{Environment, WorkerPool, Workers};
 
 /// The memory that is assumed for a decoded request and its copies, as a multiple of its size.
 const DECODED_FACTOR: usize = 2;
@@ -64,7 +67,10 @@ async fn run_request(env: &Environment, request: Bytes, reporter: Reporter) -> R
         Request::Run(task) => *task,
         Request::Scatter(span) => return scatter_here(env, span).await,
     };
-    let probe = if let Work::Export(export) = &task.work { Some(&export.probe) } else { None };
+    let probe = match &task.work {
+        Work::Export(Export { probe, .. }) | Work::Capture(Capture { probe, .. }) => Some(probe),
+        Work::Verify | Work::Load(_) => None,
+    };
     if !task.files.iter().map(|data| &data.file).chain(probe).all(|file| is_collection_path(&file.path)) {
         return Err(SystemError::Invalid("the task names a file that no backup can have".to_owned()));
     }
@@ -79,22 +85,34 @@ async fn run_request(env: &Environment, request: Bytes, reporter: Reporter) -> R
 /// Runs `task` on this node, once a worker is free.
 async fn run(env: &Environment, collection: &Collection, task: Task, mut reporter: Reporter) -> Result<()> {
     let Task { job, work, spans, files, .. } = task;
-    let wanted = if let Work::Load(load) = &work { load.backups.div_ceil(BACKUPS_PER_WORKER) } else { 1 };
-    let workers = loop {
+    metrics::counter!("flotilla_backup_tasks_total", "kind" => work.name()).increment(1);
+    match &work {
+        // The memory of these changes is that of watches, and other jobs must not delay them.
+        Work::Capture(work) => {
+            reporter.send(Report::Captured(capture::run(env, collection, job, work, spans).await?)).await
+        }
+        Work::Export(work) => {
+            let _worker = take_workers(env, job, 1, &mut reporter).await?;
+            export::run(env, collection, work, spans, reporter).await
+        }
+        Work::Verify => {
+            let _worker = take_workers(env, job, 1, &mut reporter).await?;
+            verify::run(collection, &files, spans, reporter).await
+        }
+        Work::Load(work) => {
+            let workers = take_workers(env, job, work.backups.div_ceil(BACKUPS_PER_WORKER), &mut reporter).await?;
+            load::run(env, job, work, work.view(env, collection, files), workers.count(), spans, reporter).await
+        }
+    }
+}
+
+async fn take_workers(env: &Environment, job: JobId, wanted: usize, reporter: &mut Reporter) -> Result<Workers> {
+    loop {
         if let Some(workers) = env.workers.try_take(job, wanted) {
-            break workers;
+            return Ok(workers);
         }
         reporter.send(Report::Waiting).await?;
         env.router.clock().sleep(WorkerPool::POLL_INTERVAL).await;
-    };
-    metrics::counter!("flotilla_backup_tasks_total", "kind" => work.name()).increment(1);
-    match &work {
-        Work::Export(work) => export::run(env, collection, work, spans, reporter).await,
-        Work::Verify => verify::run(collection, &files, spans, reporter).await,
-        Work::Load(work) => {
-            let view = work.view(env, collection, files);
-            load::run(env, job, work, view, workers.count(), spans, reporter).await
-        }
     }
 }
 

@@ -39,6 +39,7 @@ pub async fn keyspaces(router: &Router, deadline: Duration) -> Result<Vec<Keyspa
 }
 
 /// Returns the rows that a backup at `at` needs of each log: the entries after its checkpoint, the head and the leases.
+/// Skips the ranges that are offline for a restore.
 ///
 /// # Errors
 /// Returns the errors of a read at `at`, and fails if a head is corrupt.
@@ -86,7 +87,13 @@ async fn find(
     let (mut span, mut names) = (KeySpan::prefix(keys::ETCD), Vec::new());
     while span.start < span.end {
         let request = ScanRequest { span: span.clone(), reverse: true, rows_max: 1, bytes_max: 1, at };
-        let mut chunk = Box::pin(router.scan(request, deadline)).await?;
+        let mut chunk = match Box::pin(router.scan(request, deadline)).await {
+            Err(KvError::Offline { range, .. }) if at.is_some() => {
+                span.end = router.range(range, deadline).await?.span.start.min(span.end);
+                continue;
+            }
+            result => result?,
+        };
         let has_row = !chunk.rows.is_empty();
         let Some(position) = chunk.rows.pop().map(|row| row.key).or(chunk.resume) else { break };
         let name = KeyspaceName::of_row(&position);

@@ -77,8 +77,13 @@ impl StoredLog {
                 Err(error) => error,
             };
             may_have_committed |= matches!(error, KvError::Ambiguous { .. });
-            let is_lasting =
-                matches!(error, KvError::DiskFull { .. } | KvError::Offline { .. } | KvError::DataLoss { .. });
+            let is_lasting = matches!(
+                error,
+                KvError::DiskFull { .. }
+                    | KvError::Offline { .. }
+                    | KvError::ReadOnly { .. }
+                    | KvError::DataLoss { .. }
+            );
             if is_lasting || self.router.clock().mono() >= deadline {
                 return Err(if may_have_committed { EtcdError::Ambiguous } else { error.into() });
             }

@@ -74,6 +74,9 @@ settings! {
     /// The amount of data per second, before compression, that each node reads for backups and writes for restores at
     /// most.
     "backup.max_rate" => backup_max_rate: ByteSize = ByteSize::mib(128), Some(ByteSize::kib(16)..=ByteSize::gib(16));
+    /// How often a continuous backup writes the changes to its storage. An unplanned promotion loses about 5 s more.
+    "backup.segment_interval" => backup_segment_interval: Duration = Duration::from_secs(5),
+        Some(Duration::from_secs(1)..=minutes(1));
     /// How often the replicas of each range are compared by checksum. 0s disables the checks.
     "consistency_check.interval" => consistency_check_interval: Duration = days(1), Some(Duration::ZERO..=days(365));
 
@@ -153,6 +156,9 @@ settings! {
 
     /// Whether cold neighbouring ranges are merged if together they are smaller than a quarter of `range.max_size`.
     "range.merge_enabled" => merge_enabled: bool = true, None;
+
+    /// How far a continuous backup may lag before it fails, and no longer holds back garbage collection.
+    "slots.max_lag" => slots_max_lag: Duration = days(1), Some(Duration::from_secs(30)..=days(30));
 
     /// The amount of snapshot data per second that each node sends, and receives, at most to move and repair replicas.
     /// A busy node transfers less.

@@ -489,6 +489,13 @@ impl Catalog {
         let router = router.for_purpose(Purpose::FreeSpace);
         // A schema change commits at the current time, and so above the reservation.
         let (offsets, _) = self.0.ids.allocate(&router, count, deadline).await?;
+        if offsets.start >= keys::STANDBY_IDS {
+            self.0.ids.discard_block().await;
+            return Err(error!(
+                READ_ONLY_SQL_TRANSACTION,
+                "cannot change the schema of a standby before its promotion"
+            ));
+        }
         let id = |offset| u32::try_from(offset).ok()?.checked_add(Oid::FIRST_USER.0);
         let first = id(offsets.end).filter(|end| *end <= Oid::TEMPORARY_SCHEMA.0).and(id(offsets.start));
         first.ok_or_else(|| error!(PROGRAM_LIMIT_EXCEEDED, "the cluster has used up all object ids"))

@@ -138,6 +138,12 @@ pub fn discarded(relation: Oid, storage: StorageId) -> Key {
     key(b'g', &[relation.0.to_be_bytes(), storage.short().to_be_bytes()].concat())
 }
 
+/// Reverses [`discarded`].
+pub fn storage_of_discarded(key: &Key) -> Option<(Oid, StorageId)> {
+    let (relation, storage) = key.as_bytes().strip_prefix(all_discarded(None).start.as_bytes())?.split_first_chunk()?;
+    Some((Oid(u32::from_be_bytes(*relation)), StorageId(u32::from_be_bytes(storage.try_into().ok()?).into())))
+}
+
 /// Returns the span of the records of [`discarded`] for one relation, or for all.
 pub fn all_discarded(relation: Option<Oid>) -> KeySpan {
     KeySpan::prefix(relation.map_or_else(|| key(b'g', &[]), |relation| key(b'g', &relation.0.to_be_bytes())))
@@ -161,7 +167,10 @@ pub(super) fn temporary_storage_counter() -> Key {
     key(b'I', &[])
 }
 
-pub(super) fn id_counter() -> Key {
+/// The value from which on [`id_counter`] means that the cluster is a standby, and leaves all ids to its primary.
+pub const STANDBY_IDS: u64 = 1 << 48;
+
+pub fn id_counter() -> Key {
     key(b'i', &[])
 }
 

@@ -40,7 +40,7 @@ struct Record {
 }
 
 /// Marks unused storage for clearing, and makes sure that the job exists.
-pub(super) async fn discard(
+pub(crate) async fn discard(
     catalog: &Catalog,
     context: &JobContext,
     (relation, storage): (Oid, StorageId),
@@ -90,7 +90,7 @@ pub(super) async fn remove_derived(router: &Router, records: &[u64]) -> Result<(
 }
 
 /// Returns the records of one relation, or all.
-async fn list(router: &Router, relation: Option<Oid>) -> Result<Vec<Row>, KvError> {
+pub(crate) async fn list(router: &Router, relation: Option<Oid>) -> Result<Vec<Row>, KvError> {
     let (mut span, mut rows) = (keys::all_discarded(relation), Vec::new());
     while span.start < span.end {
         let request = ScanRequest { span: span.clone(), reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };

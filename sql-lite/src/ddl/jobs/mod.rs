@@ -32,6 +32,7 @@ use flotilla_types::{Key, Strength, Wait, Write};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::clear::{discard, list as list_discarded};
 pub(crate) use self::environment::job_environment;
 use super::DdlServices;
 

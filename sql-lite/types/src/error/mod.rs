@@ -396,6 +396,7 @@ impl From<KvError> for SqlError {
             KvError::TxnTooLarge { .. } | KvError::ResultTooLarge { .. } => SqlState::PROGRAM_LIMIT_EXCEEDED,
             KvError::TxnFailed => SqlState::IN_FAILED_SQL_TRANSACTION,
             KvError::Diverged { .. } | KvError::DataLoss { .. } => SqlState::DATA_CORRUPTED,
+            KvError::ReadOnly { .. } => SqlState::READ_ONLY_SQL_TRANSACTION,
             KvError::Offline { .. } => SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE,
             KvError::Unavailable { .. } | KvError::DeadlineExceeded { .. } | KvError::Clock(_) => {
                 SqlState::SYSTEM_ERROR

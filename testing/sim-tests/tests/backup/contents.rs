@@ -26,7 +26,7 @@ const VERIFIER: &str = "SCRAM-SHA-256$4096:W22ZaJ0SNY7soEsUEjb6gQ==$\
 /// The length of a file's header, which is followed by an LZ4 block.
 const HEADER_BYTES: usize = 21;
 
-fn create_user(sim: &mut BackupCluster, name: &str, verifier: Option<&str>) {
+pub(super) fn create_user(sim: &mut BackupCluster, name: &str, verifier: Option<&str>) {
     let (name, password) = (name.to_owned(), verifier.map(|verifier| verifier.parse().unwrap()));
     let change = Change::Create { name, login: true, password, member_of: BTreeSet::new(), if_not_exists: false };
     let root = Actor { user: auth::ROOT, generation: None };
@@ -151,13 +151,16 @@ fn no_file_has_the_key_that_signs_tokens() {
     sim.full_backup();
     create_user(sim, "bob", None);
     sim.incremental_backup();
+    sim.start_log();
+    create_user(sim, "carol", None);
+    sim.await_log();
 
     let record = sim.ok(sim.router().get(auth::catalog_key(), sim.deadline())).row.unwrap().value;
     let secret = &str::from_utf8(&record).unwrap().split_once(r#""signing_key":"#).unwrap().1[..32];
     let unpack = |file: bytes::Bytes| lz4_flex::block::decompress(&file[HEADER_BYTES..], 1 << 20).unwrap();
     let payloads: Vec<_> = sim.storage.files().into_values().flat_map(unpack).collect();
     let text = String::from_utf8_lossy(&payloads);
-    assert_eq!((text.matches(VERIFIER).count(), text.matches(secret).count()), (2, 0));
+    assert_eq!((text.matches(VERIFIER).count(), text.matches(secret).count()), (4, 0));
 }
 
 #[test]

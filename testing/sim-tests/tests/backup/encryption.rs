@@ -7,13 +7,13 @@ use super::harness::{BackupCluster, Content, DATA, HOUR, OTHER_GATEWAY, assert_c
 use super::schedules::{self, NAME, next_backup};
 use super::storage::{Fault, Files, Operation, URL};
 
-const KEY: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e70000";
+pub(super) const KEY: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e70000";
 const OTHER_KEY: &str = "5ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e75ec2e71111";
 /// The generator polynomial of CRC-32C. XOR with it changes a file, but none of its checksums.
 const POLYNOMIAL: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
 
 /// Gives all stores `key`, and makes the cluster's requests name its file.
-fn use_key(sim: &mut BackupCluster, key: &str) {
+pub(super) fn use_key(sim: &mut BackupCluster, key: &str) {
     (1..=OTHER_GATEWAY).for_each(|store| sim.storage.set_key(store, Some(key)));
     sim.location.key_file = Some("/backup.key".to_owned());
 }
@@ -28,7 +28,7 @@ fn with_encrypted_chain() -> BackupCluster {
     sim
 }
 
-fn any_file_contains(files: &Files, text: &str) -> bool {
+pub(super) fn any_file_contains(files: &Files, text: &str) -> bool {
     files.values().any(|content| content.windows(text.len()).any(|window| window == text.as_bytes()))
 }
 

@@ -15,7 +15,7 @@ use super::harness::{BackupCluster, GATEWAY, HOUR, SECOND, assert_contains, byte
 use super::repairs::find;
 use crate::etcd::harness::{Responses, prefix};
 
-const MAIN: &str = "main";
+pub(super) const MAIN: &str = "main";
 const COPY: &str = "copy";
 
 fn keyspace(name: &str) -> KeyspaceName {
@@ -40,11 +40,11 @@ fn cluster(config: EtcdConfig) -> BackupCluster {
 
 /// Requests of etcd clients. All keys start with a slash, and all writes go to [`MAIN`].
 impl BackupCluster {
-    fn etcd_client(&mut self, name: &str) -> Session {
+    pub(super) fn etcd_client(&mut self, name: &str) -> Session {
         self.etcd_session(GATEWAY, &keyspace(name)).unwrap()
     }
 
-    fn etcd_put(&mut self, key: &str, value: &str, lease: i64) -> ResponseHeader {
+    pub(super) fn etcd_put(&mut self, key: &str, value: &str, lease: i64) -> ResponseHeader {
         let request = PutRequest { key: bytes(key), value: bytes(value), lease, ..PutRequest::default() };
         let client = self.etcd_client(MAIN);
         self.ok(client.put(request, self.deadline())).header.unwrap()
@@ -61,7 +61,7 @@ impl BackupCluster {
         self.ok(client.lease_grant(LeaseGrantRequest { ttl: 3600, id }, self.deadline()));
     }
 
-    fn etcd_revoke(&mut self, name: &str, id: i64) {
+    pub(super) fn etcd_revoke(&mut self, name: &str, id: i64) {
         let client = self.etcd_client(name);
         self.ok(client.lease_revoke(LeaseRevokeRequest { id }, self.deadline()));
     }
@@ -73,16 +73,16 @@ impl BackupCluster {
     }
 
     #[track_caller]
-    fn etcd_list(&mut self, name: &str) -> Vec<KeyValue> {
+    pub(super) fn etcd_list(&mut self, name: &str) -> Vec<KeyValue> {
         self.etcd_range(name, 0).unwrap().kvs
     }
 
-    fn etcd_keys(&mut self, name: &str) -> Vec<String> {
+    pub(super) fn etcd_keys(&mut self, name: &str) -> Vec<String> {
         self.etcd_list(name).iter().map(|found| String::from_utf8(found.key.to_vec()).unwrap()).collect()
     }
 
     /// Writes small and large values, and one key with the lease 1. Returns the last header.
-    fn etcd_fill(&mut self) -> ResponseHeader {
+    pub(super) fn etcd_fill(&mut self) -> ResponseHeader {
         self.etcd_grant(1);
         self.etcd_put("/leased", "value", 1);
         for number in 0..10 {
@@ -110,7 +110,7 @@ impl BackupCluster {
 
     /// Asserts that a client whose last response had the header `seen` must list again, and can then go on.
     #[track_caller]
-    fn assert_starts_again(&mut self, seen: ResponseHeader) {
+    pub(super) fn assert_starts_again(&mut self, seen: ResponseHeader) {
         let header = self.etcd_range(MAIN, 0).unwrap().header.unwrap();
         assert!(header.revision > seen.revision + 1 && header.raft_term > seen.raft_term, "{header:?} after {seen:?}");
         assert_eq!(self.etcd_range(MAIN, seen.revision), Err(EtcdError::COMPACTED));
@@ -121,7 +121,7 @@ impl BackupCluster {
         assert_eq!(self.run(watcher.next()).unwrap().unwrap().events.len(), 1);
     }
 
-    fn etcd_drop(&mut self, name: &str) {
+    pub(super) fn etcd_drop(&mut self, name: &str) {
         let (router, name) = (self.router(), keyspace(name));
         let listed = self.ok(admin::list(&router, self.deadline()));
         let id = listed.iter().find(|status| status.name == name).unwrap().id;

@@ -32,6 +32,10 @@ pub(crate) const CONFIG: BackupConfig = BackupConfig {
     split_lifetime: Duration::from_secs(10),
     workers: 64,
     metadata_bytes: 4 << 20,
+    merged_segments: 3,
+    segment_lifetime: Duration::from_secs(10),
+    // A range falls asleep only if it gets no request for several seconds.
+    protect_interval: Duration::from_secs(12),
 };
 pub(super) const RUNNER: RunnerConfig = RunnerConfig {
     lease_duration: Duration::from_secs(6),
@@ -367,7 +371,7 @@ impl BackupCluster {
 
     pub(super) fn start_restore(&mut self, target: RestoreTarget, at: Option<Timestamp>) -> Result<JobId, SystemError> {
         let (id, location) = (self.id(), self.location.clone());
-        let options = RestoreOptions { as_of: at, without_localities: false };
+        let options = RestoreOptions { as_of: at, ..RestoreOptions::default() };
         Ok(self.request(async |node, until| node.backups.restore(id, location, target, options, until).await)?.id)
     }
 
@@ -375,7 +379,7 @@ impl BackupCluster {
     pub(super) fn manifests(&mut self) -> Vec<Manifest> {
         let location = self.location.clone();
         let listed = self.request(async |node, deadline| node.backups.list(location, deadline).await).unwrap();
-        listed.into_iter().map(|(_, manifest)| manifest.unwrap()).collect()
+        listed.0.into_iter().map(|(_, manifest)| manifest.unwrap()).collect()
     }
 
     #[track_caller]

@@ -2,6 +2,7 @@
 
 mod conflicts;
 mod contents;
+mod continuous;
 mod damage;
 mod distribution;
 mod encryption;

@@ -14,11 +14,11 @@ use super::storage::{Fault, MemoryStorage};
 use crate::coordination::harness::commit_paths;
 
 /// The number of keys that start with [`DATA`] and a number. Every twentieth is followed by a bank account.
-const KEYS: usize = 200;
+pub(super) const KEYS: usize = 200;
 const ACCOUNT: &str = "-account";
 
 /// Moves money between two accounts, and writes or deletes another key.
-async fn transfer(router: &Router, random: &mut ChaCha8Rng) -> Result<(), KvError> {
+pub(super) async fn transfer(router: &Router, random: &mut ChaCha8Rng) -> Result<(), KvError> {
     let (deadline, amount) = (router.clock().mono() + 5 * SECOND, random.random_range(1..100_i64));
     let mut txn = router.begin(TxnOptions { unbuffered: random.random(), ..TxnOptions::default() })?;
     for change in [amount, -amount] {
@@ -37,12 +37,12 @@ fn balance(value: &[u8]) -> i64 {
     str::from_utf8(value).unwrap().parse().unwrap()
 }
 
-fn balances(content: &Content) -> impl Iterator<Item = i64> {
+pub(super) fn balances(content: &Content) -> impl Iterator<Item = i64> {
     content.iter().filter(|(key, _)| key.ends_with(ACCOUNT.as_bytes())).map(|(_, value)| balance(value))
 }
 
 /// Starts a few transfers on a random store, whose crash leaves their intents behind.
-fn start_transfers(sim: &mut BackupCluster, random: &mut ChaCha8Rng) {
+pub(super) fn start_transfers(sim: &mut BackupCluster, random: &mut ChaCha8Rng) {
     let (store, mut random) = (random.random_range(1..=OTHER_GATEWAY), ChaCha8Rng::from_rng(random));
     sim.start(store, HOUR, |router, _| async move {
         for _ in 0..3 {

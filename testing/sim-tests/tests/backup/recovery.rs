@@ -12,7 +12,7 @@ use super::storage::{Fault, Operation};
 
 /// Sets the state of the first range under the prefix `new/`, as the restore `job` would.
 fn set_phase(sim: &mut BackupCluster, job: JobId, phase: RestorePhase) {
-    let state = RestoreState { job: job.0, phase };
+    let state = RestoreState::new(job.0, phase);
     sim.ok(sim.router().set_restore_state(&span("new/"), &key("new/"), state, sim.deadline()));
 }
 

@@ -277,7 +277,7 @@ fn rolled_back_system_range_leaves_no_grants_offline_ranges_or_job_ids_behind() 
         sim.stop_replicating(&[KeySpan { start: keys::SYSTEM, end: keys::SQL }]);
         sim.sql("CREATE ROLE ann");
         sim.sql("GRANT SELECT ON t TO ann");
-        let state = RestoreState { job: 50, phase: RestorePhase::Loading };
+        let state = RestoreState::new(50, RestorePhase::Loading);
         sim.ok(sim.router().set_restore_state(&span("new/"), &key("new/"), state, sim.deadline()));
 
         let Report { made, needed, .. } = sim.lose_quorum()(sim);

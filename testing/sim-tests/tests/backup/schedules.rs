@@ -18,11 +18,12 @@ pub(super) fn set(sim: &mut BackupCluster, name: &str, seconds: [u32; 3]) -> Res
         interval,
         full_interval,
         retention,
+        continuous: false,
     };
     sim.request(async |node, deadline| node.backups.set_schedule(name, options, deadline).await)
 }
 
-fn delete(sim: &mut BackupCluster) -> bool {
+pub(super) fn delete(sim: &mut BackupCluster) -> bool {
     sim.request(async |node, deadline| node.backups.delete_schedule(NAME, deadline).await).unwrap()
 }
 

@@ -222,7 +222,7 @@ fn observer_reads_again_when_the_history_of_its_rows_is_reset() {
     let locks = KeySpan::prefix(keys::coordination(&[b"lock/"]));
     assert!(sim.split(&locks.start) && sim.split(&locks.end));
     for phase in [RestorePhase::Loading, RestorePhase::Ended] {
-        sim.ok(sim.router().set_restore_state(&locks, &locks.start, RestoreState { job: 1, phase }, sim.deadline()));
+        sim.ok(sim.router().set_restore_state(&locks, &locks.start, RestoreState::new(1, phase), sim.deadline()));
     }
     let token = sim.hold("lock", holder);
     assert_eq!(sim.ok(observer.next()).holder.map(|holder| holder.token), Some(token));

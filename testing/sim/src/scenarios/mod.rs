@@ -49,6 +49,9 @@ impl Scenario {
     }
 
     /// Returns the scenario in which `rule` matters.
+    ///
+    /// # Panics
+    /// Panics unless `rule` is in [`SafetyRule::ALL`].
     #[must_use]
     pub const fn aimed_at(rule: SafetyRule) -> Self {
         use {ReadLeaseScenario as Leases, SafetyRule as Rule};
@@ -76,6 +79,7 @@ impl Scenario {
             | Rule::EtcdCompactRevision
             | Rule::EtcdStoreKeepalive => Self::EtcdFailovers,
             Rule::EtcdWatchGap => Self::EtcdLaggingNode,
+            _ => panic!("the tests of backups check this rule"),
         }
     }
 

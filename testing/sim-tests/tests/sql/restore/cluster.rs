@@ -1,6 +1,6 @@
-//! Restores of all databases.
+//! Restores of all databases, of one, and of several tables.
 
-use flotilla_backup::RestoreTarget;
+use flotilla_backup::{RestoreTarget, TableName};
 
 use super::harness::{NO_NOTES, RestoreCluster};
 use crate::sql::harness::with_stack;
@@ -115,5 +115,71 @@ fn the_initial_database_and_schema_become_those_of_the_backup() {
         target.restore(RestoreTarget::Cluster, None);
         target.connect("flotilla");
         assert_eq!(target.run(NAMES), ["flotilla", "other", "postgres", "template1", "public"]);
+    });
+}
+
+fn database(name: &str, new_name: Option<&str>) -> RestoreTarget {
+    RestoreTarget::Database { name: name.to_owned(), new_name: new_name.map(str::to_owned) }
+}
+
+#[test]
+fn a_database_is_restored_next_to_its_original_and_in_its_place() {
+    with_stack(|| {
+        let mut sim = RestoreCluster::new();
+        for statement in ["CREATE ROLE ann", SCHEMA, "CREATE DATABASE other"] {
+            sim.run(statement);
+        }
+        let describe = |sim: &mut RestoreCluster| {
+            let own = "SELECT datacl, setconfig FROM pg_database d JOIN pg_db_role_setting ON setdatabase = d.oid \
+                       WHERE datname = current_database()";
+            let queries = DESCRIPTION[1..].iter().filter(|query| !query.contains("pg_db_role_setting"));
+            queries.chain([&own]).map(|query| sim.run(query)).collect::<Vec<_>>()
+        };
+        let original = describe(&mut sim);
+        sim.full_backup();
+        sim.assert_rejects(database("flotilla", None), "database flotilla already exists");
+        sim.assert_rejects(database("missing", None), "(it has flotilla, other, postgres, template1)");
+        sim.assert_rejects(database("flotilla", Some("a.b")), "invalid database name");
+        assert_eq!(sim.restore(database("flotilla", Some("\"Copy\"")), None), NO_NOTES);
+        sim.connect("Copy");
+        assert_eq!(describe(&mut sim), original);
+        assert_eq!(sim.run("DELETE FROM customers WHERE id = 2; SELECT id FROM shop.orders"), ["1"]);
+        sim.connect("flotilla");
+        assert_eq!(describe(&mut sim), original, "the copy shares nothing with the original");
+
+        sim.connect("other");
+        sim.run("DROP DATABASE flotilla");
+        assert_eq!(sim.restore(database("flotilla", None), None), NO_NOTES);
+        sim.connect("flotilla");
+        assert_eq!(describe(&mut sim), original);
+        assert_eq!(sim.run("INSERT INTO customers (name) VALUES ('c') RETURNING *"), ["3 c 7"]);
+    });
+}
+
+#[test]
+fn tables_that_are_restored_together_keep_the_foreign_keys_between_them() {
+    let tables = |names: &[(&str, &str)]| {
+        let table =
+            |(name, new): &(&str, &str)| TableName { name: (*name).to_owned(), new_name: Some((*new).to_owned()) };
+        RestoreTarget::Tables(names.iter().map(table).collect())
+    };
+    with_stack(|| {
+        let mut sim = RestoreCluster::new();
+        sim.run("CREATE DATABASE other");
+        sim.run(
+            "CREATE TYPE size AS ENUM ('s', 'l'); CREATE TABLE outside (k int PRIMARY KEY);
+             CREATE TABLE a (k size PRIMARY KEY, b int, o int REFERENCES outside);
+             CREATE TABLE b (k serial PRIMARY KEY, a size REFERENCES a ON DELETE CASCADE);
+             ALTER TABLE a ADD FOREIGN KEY (b) REFERENCES b; INSERT INTO a VALUES ('s'); INSERT INTO b (a) VALUES ('s')",
+        );
+        sim.full_backup();
+        sim.assert_rejects(tables(&[("a", "x"), ("b", "x")]), "relation flotilla.public.x already exists");
+        sim.assert_rejects(tables(&[("a", "x"), ("a", "y")]), "name each table once");
+        sim.assert_rejects(tables(&[("a", "x"), ("b", "other.public.y")]), "into one database");
+        let notes = sim.restore(tables(&[("b", "other.public.y"), ("a", "other.public.x")]), None);
+        assert_eq!(notes.iter().filter(|note| note.contains("foreign key")).count(), 1, "{notes:?}");
+        sim.connect("other");
+        assert_eq!([sim.error("INSERT INTO y (a) VALUES ('l')"), sim.error("UPDATE x SET b = 9")], ["23503"; 2]);
+        assert_eq!(sim.run("SELECT y.k FROM x JOIN y ON a = x.k; DELETE FROM x; SELECT count(*) FROM y"), ["1", "0"]);
     });
 }

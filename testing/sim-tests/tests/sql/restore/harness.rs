@@ -130,7 +130,7 @@ impl RestoreCluster {
 
     pub(super) fn start_restore(&mut self, target: RestoreTarget, at: Option<Timestamp>) -> Result<JobId, SystemError> {
         let (backups, id, deadline) = (self.node.backups.clone(), self.router().request_id().unwrap(), self.deadline());
-        let options = RestoreOptions { as_of: at, without_localities: self.without_localities };
+        let options = RestoreOptions { as_of: at, without_localities: self.without_localities, follow: None };
         self.sql.call(1, async move { Ok(backups.restore(id, URL, target, options, deadline).await?.id) })
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_backup::{SqlSource, TableName};
+use flotilla_backup::{SqlScope, SqlSource, TableName};
 use flotilla_sim::Pending;
 use flotilla_sql_lite::data_span;
 use flotilla_system::SystemError;
@@ -42,9 +42,15 @@ impl Restore {
     fn reserve(sim: &mut RestoreCluster) -> Self {
         let (catalog, deadline) = (sim.sql.engine(1).restore_catalog(), sim.deadline());
         let table = Some(TableName { name: "t".to_owned(), new_name: Some("u".to_owned()) });
-        let source =
-            SqlSource { catalog: sim.scan(catalog.catalog_span()), table, own_as_of: None, without_localities: false };
-        sim.sql.call(1, async move { Self { first_id: catalog.reserve(&source, deadline).await.unwrap(), source } })
+        let source = SqlSource {
+            catalog: sim.scan(catalog.layout().descriptors),
+            scope: SqlScope::Tables(table.into_iter().collect()),
+            own_as_of: None,
+            without_localities: false,
+        };
+        sim.sql.call(1, async move {
+            Self { first_id: catalog.reserve(&source, JobId(0), deadline).await.unwrap(), source }
+        })
     }
 
     fn start_publish(&self, sim: &mut RestoreCluster) -> Pending<Result<Vec<String>, SystemError>> {

@@ -1,0 +1,63 @@
+//! The job that makes a primary reject writes for a planned switch to its standby. It never finishes: the cluster is
+//! read-only for as long as the job exists, and cancelling it lets the cluster accept writes again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_system::jobs::{JobContext, JobKind, JobUpdate};
+use flotilla_types::{Key, KeySpan, keys};
+use futures::future::BoxFuture;
+
+use super::destination::Destination;
+use crate::collection::format_time;
+use crate::create::choose_end;
+use crate::environment::Environment;
+use crate::{BackupId, Result, schedule};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(crate) struct DemotionJob(pub(crate) Arc<Environment>);
+
+impl DemotionJob {
+    /// Returns all ranges but those that the cluster needs to run, and to be administered.
+    fn ranges(&self, context: &JobContext) -> Destination<'_> {
+        Destination { env: &self.0, job: context.job().id, spans: vec![KeySpan { start: keys::SQL, end: Key::MAX }] }
+    }
+
+    async fn run(&self, context: &JobContext) -> Result<()> {
+        let (env, update) = (&self.0, JobUpdate::default());
+        let at: BackupId = if let Some(at) = context.job().checkpoint()? {
+            at
+        } else {
+            context
+                .update(update.clone().progress(0.0, "waiting for open transactions: see `flotilla txn ls`"))
+                .await?;
+            self.ranges(context).make_read_only().await?;
+            let at = choose_end(env).await?;
+            context.update(update.clone().checkpoint(&at)?.progress(0.5, "waiting for the continuous backup")).await?;
+            at
+        };
+        let is_behind =
+            |schedule: &schedule::Schedule| schedule.options.continuous && schedule.log_end < Some(at.timestamp());
+        while schedule::read(&env.router, env.deadline()).await?.values().any(is_behind) {
+            env.router.clock().sleep(POLL_INTERVAL).await;
+        }
+        let status =
+            format!("the cluster rejects writes, and its last one before {} is backed up", format_time(at.timestamp()));
+        context.update(update.progress(1.0, status)).await?;
+        std::future::pending().await
+    }
+}
+
+impl JobKind for DemotionJob {
+    fn resume<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.run(context))
+    }
+
+    fn clean_up<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.ranges(context).bring_online().await?;
+            context.update(JobUpdate::default().progress(0.0, "the cluster accepts writes again")).await
+        })
+    }
+}

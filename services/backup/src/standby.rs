@@ -1,0 +1,196 @@
+//! What a cluster records about its role as a standby, or as a primary that has handed over to one
+//! (docs/design/backup.md, "Standbys"). The jobs are in `restore`.
+
+use std::time::Duration;
+
+use flotilla_kv::Router;
+use flotilla_system::SystemError;
+use flotilla_system::jobs::{Control, JobId, JobState, Jobs};
+use flotilla_system::records::{self, Transaction};
+use flotilla_types::{Key, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::collection::format_time;
+use crate::environment::Environment;
+use crate::payload::{DEMOTE, Payload, RestoreWork};
+use crate::{BackupId, Result, access};
+
+/// The stages of a standby, in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum StandbyState {
+    /// It restores a full backup, and cannot be promoted yet.
+    Loading,
+    /// It applies the changes of the primary.
+    Following,
+    /// It has all data of its promotion, and prepares to serve clients.
+    Promoting,
+    /// It is an ordinary cluster, but has not taken a backup yet.
+    Promoted,
+}
+
+/// The record of a standby. It exists from the start of its job until the first backup after its promotion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standby {
+    /// The restore job.
+    pub job: JobId,
+    /// The backups that it follows.
+    pub url: String,
+    /// How far it stays behind the clock on purpose.
+    pub delay: Duration,
+    /// Its stage.
+    pub state: StandbyState,
+    /// The time up to which it has all changes. During the first load, the time of that load.
+    pub applied: Timestamp,
+    /// The end of the step that has begun, or else `applied`. The standby cannot be promoted to an earlier time.
+    pub(crate) target: Timestamp,
+    /// The time to which it is to be promoted.
+    pub promotion: Option<Timestamp>,
+}
+
+impl Standby {
+    /// Returns how much further than its delay the standby is behind `now`, or zero unless it follows.
+    #[must_use]
+    pub fn lag(&self, now: Timestamp) -> Duration {
+        if self.state == StandbyState::Following {
+            now.since(self.applied).saturating_sub(self.delay)
+        } else {
+            Duration::ZERO
+        }
+    }
+}
+
+/// The arguments of a promotion.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PromoteOptions {
+    /// Whether to go on although the primary has not been demoted. Needed for `as_of` too.
+    pub force: bool,
+    /// The time to which the standby is promoted, or `None` for the newest one in the storage.
+    pub as_of: Option<Timestamp>,
+    /// Confirms that a standby with a delay should apply everything that it has held back.
+    pub latest: bool,
+}
+
+fn key() -> Key {
+    records::key("backup/standby", &[])
+}
+
+/// Returns the record, or `None` in an ordinary cluster. This works on a gateway too.
+///
+/// # Errors
+/// Fails if the system range is unavailable.
+pub async fn read(router: &Router, deadline: Duration) -> Result<Option<Standby>> {
+    records::get(router, &key(), deadline).await
+}
+
+fn no_standby() -> SystemError {
+    SystemError::Rejected("this cluster is not a standby: see `flotilla restore --cluster --follow`".to_owned())
+}
+
+/// Stores the record of a new standby, unless it exists.
+pub(crate) async fn create_in(txn: &Transaction, standby: &Standby) -> Result<()> {
+    match txn.get_for_update::<Standby>(&key()).await? {
+        Some(Standby { job, .. }) if job != standby.job => {
+            Err(SystemError::Rejected(format!("job {job} has already made this cluster a standby: use a new cluster")))
+        }
+        _ => txn.put(&key(), standby).await,
+    }
+}
+
+/// Changes the record, and returns its new content.
+pub(crate) async fn update_in(txn: &Transaction, change: impl FnOnce(&mut Standby) -> Result<()>) -> Result<Standby> {
+    let mut standby = txn.get_for_update(&key()).await?.ok_or_else(no_standby)?;
+    change(&mut standby)?;
+    txn.put(&key(), &standby).await.map(|()| standby)
+}
+
+/// Deletes the record if `is_obsolete`.
+pub(crate) async fn remove_in(txn: &Transaction, is_obsolete: impl FnOnce(&Standby) -> bool) -> Result<()> {
+    if txn.get(&key()).await?.as_ref().is_some_and(is_obsolete) { txn.delete(&key()).await } else { Ok(()) }
+}
+
+/// Fails in a standby, whose backups would wait for its promotion and hold back garbage collection until then.
+pub(crate) async fn check_promoted(env: &Environment) -> Result<()> {
+    match read(&env.router, env.deadline()).await? {
+        Some(standby) if standby.state != StandbyState::Promoted => Err(SystemError::Rejected(
+            "this cluster is a standby: back it up after `flotilla standby promote`".to_owned(),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Chooses the time of the promotion, and tells the job. Writes nothing to the storage.
+pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOptions) -> Result<Standby> {
+    let standby = read(&env.router, env.deadline()).await?.ok_or_else(no_standby)?;
+    let at = match standby.state {
+        StandbyState::Loading => {
+            let advice = format!("wait for it, see `flotilla jobs show {}`", standby.job);
+            return Err(SystemError::Rejected(format!("the standby has not finished its first load: {advice}")));
+        }
+        StandbyState::Following => choose_time(env, jobs, &standby, options).await?,
+        StandbyState::Promoting | StandbyState::Promoted => options.as_of.unwrap_or(standby.applied),
+    };
+    // The time is printed in milliseconds, and must be exact.
+    let at = BackupId::at_or_below(at).timestamp();
+    let request = move |standby: &mut Standby| {
+        if options.as_of.is_some()
+            && (at < standby.target || (at > standby.target && standby.state > StandbyState::Following))
+        {
+            let (earliest, url) = (format_time(standby.target), &standby.url);
+            return Err(SystemError::Rejected(format!(
+                "the standby is already at {earliest}: for an earlier time, restore {url} into a new cluster"
+            )));
+        }
+        if standby.state == StandbyState::Following {
+            standby.promotion = Some(at.max(standby.target));
+        }
+        Ok(())
+    };
+    records::transact(&env.router, env.deadline(), |txn| async move {
+        let standby = update_in(&txn, request).await?;
+        if jobs.unfinished_in(&txn).await?.iter().any(|job| job.id == standby.job && job.state != JobState::Running) {
+            jobs.control_in(&txn, standby.job, Control::Resume).await?;
+        }
+        Ok(standby)
+    })
+    .await
+}
+
+async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options: PromoteOptions) -> Result<Timestamp> {
+    let Payload::<RestoreWork> { location, work } = jobs.get(standby.job, env.deadline()).await?.payload()?;
+    let collection = access::reopen(env, &location, &work.collection).await?;
+    let log = collection.log().await?;
+    let reach = log.reach(standby.applied);
+    let (newest, rejected) = (format_time(reach), |message| Err(SystemError::Rejected(message)));
+    if let Some(resumed) = log.resumption(reach).filter(|_| options.as_of.is_none()) {
+        return Err(collection.gap(reach, resumed));
+    }
+    let is_demoted = match log.cover(reach.prev(), reach).and_then(|mut ids| ids.pop()) {
+        Some(last) if !options.force => collection.segment(last).await?.is_demoted,
+        _ => false,
+    };
+    match options.as_of {
+        None if is_demoted => Ok(reach),
+        _ if !options.force => rejected(format!(
+            "the primary may still accept writes, and those after {newest} would be lost. For a switch that loses \
+             nothing, run `flotilla standby demote` there first. Otherwise stop it or cut it off from all clients, \
+             because nothing else prevents two primaries, and pass --force"
+        )),
+        Some(at) if BackupId::at_or_below(at).timestamp() > reach => {
+            rejected(format!("the newest time that the standby can reach is {newest}"))
+        }
+        Some(at) => Ok(at),
+        None if standby.delay.is_zero() || options.latest => Ok(reach),
+        None => rejected(format!(
+            "the standby has a delay: pass --as-of with a time from {} to {newest}, or --latest",
+            format_time(standby.target)
+        )),
+    }
+}
+
+/// Returns the time after which the cluster has no writes, if it is demoted.
+pub(crate) async fn demoted_at(env: &Environment, jobs: &Jobs) -> Result<Option<BackupId>> {
+    let jobs = jobs.unfinished(env.deadline()).await?;
+    jobs.iter()
+        .find(|job| job.kind == DEMOTE && job.state != JobState::Cancelling)
+        .map_or(Ok(None), |job| job.checkpoint())
+}
