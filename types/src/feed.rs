@@ -5,14 +5,9 @@
 //!
 //! A timestamp is *resolved* for a span if the span will never get another version at or below it.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 
-use crate::{CLOSED_TIMESTAMP_LAG, Key, KeySpan, RangeId, RequestId, Timestamp};
-
-/// How far a passive subscription trails the clock. That is below the closed timestamp, where nothing is written anyway.
-pub const PASSIVE_LAG: Duration = CLOSED_TIMESTAMP_LAG.saturating_add(Duration::from_millis(250));
+use crate::{Key, KeySpan, RangeId, RequestId, Timestamp};
 
 /// Identifies a subscription among those of its gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -119,8 +114,8 @@ pub enum FeedUpdate {
         range: RangeId,
         /// The keys of the segment.
         span: KeySpan,
-        /// Whether the subscription is resolved only once a second, [`PASSIVE_LAG`] behind the clock, and without any
-        /// effect on transactions. It is the same for all of its segments. Needs cluster version 16.
+        /// Whether the subscription is resolved only once a second, [`PASSIVE_LAG`](crate::PASSIVE_LAG) behind the
+        /// clock, and without any effect on transactions. The same for all of its segments. Needs cluster version 16.
         is_passive: bool,
     },
     /// Requests that the subscription's segments be resolved up to this timestamp as soon as possible.

@@ -67,8 +67,7 @@ pub use condensed::CondensedSpans;
 pub use descriptor::{ConfTarget, DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind, SplitExpiry};
 pub use error::RangeError;
 pub use feed::{
-    Change, ChangesPage, ChangesRequest, FeedMessage, FeedReply, FeedRequest, FeedUpdate, PASSIVE_LAG, SegmentId,
-    SubscriptionId,
+    Change, ChangesPage, ChangesRequest, FeedMessage, FeedReply, FeedRequest, FeedUpdate, SegmentId, SubscriptionId,
 };
 pub use fence::Fence;
 pub use gc_ttl::{GcTtl, GcTtls};
@@ -90,8 +89,8 @@ pub use report::{
     StoreHealth, StoreReport,
 };
 pub use request::{
-    Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, RangeReply, RangeRequest, Read, ReadAt, ReplicaHash, Reply,
-    ReplyWaits, SequenceOp, TxnState, Write, WriteResult,
+    Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, PASSIVE_LAG, RangeReply, RangeRequest, Read, ReadAt,
+    ReplicaHash, Reply, ReplyWaits, SequenceOp, TxnState, Write, WriteResult,
 };
 pub use restore::{RestoreOp, RestorePhase, RestoreState};
 pub use row::{Row, ScanResult};

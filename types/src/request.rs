@@ -18,6 +18,8 @@ use crate::{
 /// How far a leaseholder's closed timestamp trails its clock. Any replica can serve reads at or below the closed
 /// timestamp. A transaction that runs for longer than this has its write timestamp pushed, and must refresh its reads.
 pub const CLOSED_TIMESTAMP_LAG: Duration = Duration::from_secs(3);
+/// How far a passive subscription trails the clock. That is below the closed timestamp, where nothing is written.
+pub const PASSIVE_LAG: Duration = CLOSED_TIMESTAMP_LAG.saturating_add(Duration::from_millis(250));
 
 /// A request to one range.
 #[derive(Debug, Clone, PartialEq, Eq)]

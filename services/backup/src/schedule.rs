@@ -10,8 +10,7 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use flotilla_system::events::{Event, EventLog};
 use flotilla_system::jobs::{Job, JobContext, JobId, JobUpdate, Jobs};
-use flotilla_system::records::{self, Transaction};
-use flotilla_system::{SystemError, slots};
+use flotilla_system::{SystemError, records, slots};
 use flotilla_types::{Key, Timestamp, nanoseconds};
 use humantime::format_duration;
 use serde::{Deserialize, Serialize};
@@ -126,12 +125,13 @@ pub(crate) async fn needs_log_job(env: &Environment, name: &str, job: JobId) -> 
 }
 
 /// Makes the next backup of the schedule `name` due. A log is of use only after a backup that is newer than its start.
-pub(crate) async fn start_next_backup(env: &Environment, txn: &Transaction, name: &str) -> Result<()> {
-    let mut schedules: Schedules = txn.get_for_update(&key()).await?.unwrap_or_default();
-    if let Some(schedule) = schedules.get_mut(name) {
-        schedule.next_run = records::now(&env.router);
-    }
-    txn.put(&key(), &schedules).await
+pub(crate) async fn start_next_backup(env: &Environment, name: &str) -> Result<()> {
+    records::transact(&env.router, env.deadline(), |txn| async move {
+        let mut schedules: Schedules = txn.get_for_update(&key()).await?.unwrap_or_default();
+        schedules.entry(name.to_owned()).and_modify(|schedule| schedule.next_run = records::now(&env.router));
+        txn.put(&key(), &schedules).await
+    })
+    .await
 }
 
 pub(crate) fn validate(name: &str, options: &ScheduleOptions) -> Result<()> {
@@ -183,7 +183,7 @@ pub(crate) async fn set(
         let same_log =
             schedules.get(name).filter(|old| options.continuous && old.options.location() == options.location());
         let log_job = same_log.and_then(|old| old.log_job);
-        // A new log makes the first backup due once it has begun.
+        // A new log makes the first backup due with its first segment.
         let next_run = now + if options.continuous && log_job.is_none() { nanoseconds(RETRY_DELAY) } else { 0 };
         let schedule = Schedule {
             options: options.clone(),

@@ -59,17 +59,16 @@ pub async fn get(router: &Router, name: &str, deadline: Duration) -> Result<Opti
     records::get(router, &key(name), deadline).await
 }
 
-/// Creates a slot whose consumer needs the changes above `confirmed`, unless it exists. Returns whether it is new. Its
-/// reader must call [`Reader::protect`] before these changes are garbage-collected.
+/// Creates a slot whose consumer needs the changes above `confirmed`, unless it exists. Its reader must
+/// call [`Reader::protect`] before these changes are garbage-collected.
 ///
 /// # Errors
 /// Fails if a transaction step fails.
-pub async fn create_in(txn: &Transaction, name: &str, confirmed: Timestamp) -> Result<bool, SystemError> {
-    let is_new = txn.get_for_update::<Slot>(&key(name)).await?.is_none();
-    if is_new {
+pub async fn create_in(txn: &Transaction, name: &str, confirmed: Timestamp) -> Result<(), SystemError> {
+    if txn.get_for_update::<Slot>(&key(name)).await?.is_none() {
         txn.put(&key(name), &Slot { name: name.to_owned(), confirmed, epoch: 0, lost: None }).await?;
     }
-    Ok(is_new)
+    Ok(())
 }
 
 /// Deletes a slot, if it exists. [`enforce_limits`] then releases its protection.

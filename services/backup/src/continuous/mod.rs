@@ -47,6 +47,8 @@ const CONCURRENT_RANGES: usize = 64;
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     collection: String,
+    /// The start of the job's first segment.
+    start: BackupId,
     /// Changes with each owner, which shows the job runner that the job is not what made the previous one crash.
     epoch: u64,
 }
@@ -162,16 +164,14 @@ impl LogWriter<'_> {
     /// Opens the collection, and becomes the reader of the slot. The first owner creates the slot.
     async fn open(&self) -> Result<(Collection, Reader)> {
         let (env, job) = (self.env, self.context.job());
-        let collection = match self.context.stored_checkpoint::<Checkpoint>().await? {
-            Some(checkpoint) => access::reopen(env, &self.location, &checkpoint.collection).await?,
-            None => access::open_for_writing(env, &self.location, false).await?.0,
+        let (collection, start) = match self.context.stored_checkpoint::<Checkpoint>().await? {
+            Some(stored) => (access::reopen(env, &self.location, &stored.collection).await?, stored.start),
+            None => (access::open_for_writing(env, &self.location, false).await?.0, BackupId::at_or_below(env.now())),
         };
-        let checkpoint = &Checkpoint { collection: collection.id()?.to_owned(), epoch: job.epoch };
+        let checkpoint = &Checkpoint { collection: collection.id()?.to_owned(), start, epoch: job.epoch };
         let (name, acquired) = (&schedule::slot_name(job.id), &Mutex::new(None));
         let acquire = |txn| async move {
-            if slots::create_in(&txn, name, BackupId::at_or_below(env.now()).timestamp()).await? {
-                schedule::start_next_backup(env, &txn, &self.schedule).await?;
-            }
+            slots::create_in(&txn, name, start.timestamp()).await?;
             let reader = Reader::acquire_in(&txn, name).await?;
             *acquired.lock() = Some(reader);
             JobUpdate::default().checkpoint(checkpoint)
@@ -248,6 +248,9 @@ impl LogWriter<'_> {
             etcd_logs: part.etcd_logs.clone(),
         };
         collection.commit_segment(&segment).await?;
+        if self.context.stored_checkpoint::<Checkpoint>().await?.is_some_and(|stored| stored.start == id.start) {
+            schedule::start_next_backup(env, &self.schedule).await?;
+        }
         reader.confirm(&env.router, id.end.timestamp(), env.deadline()).await
     }
 
