@@ -379,6 +379,14 @@ groups:
           summary: "A job of the kind {{ $labels.kind }} has failed within the last hour."
           runbook_url: docs/guides/runbook.md#flotillabackupfailed
 
+      - alert: FlotillaContinuousBackupDamaged
+        expr: sum by (cluster) (increase(flotilla_backup_log_damage_total[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Files of a continuous backup are missing or damaged.
+          runbook_url: docs/guides/runbook.md#flotillacontinuousbackupdamaged
+
       - alert: FlotillaBackupOverdue
         expr: max by (cluster) (flotilla_backup_schedules_overdue) > 0
         for: 5m

@@ -589,6 +589,20 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaBackupFailed"}', value: 1}
 
+  - name: FlotillaContinuousBackupDamaged
+    interval: 1m
+    input_series:
+      - series: flotilla_backup_log_damage_total{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaContinuousBackupDamaged"}', value: 1}
+
   - name: FlotillaBackupOverdue
     interval: 1m
     input_series:

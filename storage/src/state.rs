@@ -409,7 +409,8 @@ mod tests {
             let successors: Box<[StoreId]> = n.iter().copied().map(StoreId).collect();
             prop_assert_eq!(decode_store_list(&encode_store_list(&successors)), Ok(successors));
             for phase in [RestorePhase::Loading, RestorePhase::Clearing, RestorePhase::ReadOnly, RestorePhase::Ended] {
-                let state = RestoreState { job: n[0], phase, step: if phase == RestorePhase::Loading { n[1] % 3 } else { 0 } };
+                let step = if phase == RestorePhase::Loading { n[1] % 3 } else { 0 };
+                let state = RestoreState { job: n[0], phase, step };
                 prop_assert_eq!(decode_restore_state(&encode_restore_state(state)), Ok(state));
                 let replacements = Replacements { restore: flag.then_some(state), history_start: t, recovered_at: u };
                 prop_assert_eq!(Replacements::decode(&replacements.encode()), Ok(replacements));

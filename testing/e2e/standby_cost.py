@@ -28,7 +28,8 @@ def throughput(site, seconds):
 
 def run(arguments, stores):
     root, without, with_log = pathlib.Path(stores).resolve(), [], []
-    with backup_storage.s3(root / "storage") as storage, Site(root, "east", 600, storage, collections.Counter()) as site:
+    counts = collections.Counter()
+    with backup_storage.s3(root / "storage") as storage, Site(root, "east", 600, storage, counts) as site:
         pgbench(site, "--initialize", "--scale=10")
         throughput(site, arguments.seconds)
         # The second half has the opposite order, so that a trend favours neither.

@@ -117,7 +117,8 @@ pub struct Restore {
     pub cluster: bool,
     /// With --cluster, make this cluster a standby: it keeps applying the continuous backup at URL, and serves no data
     /// until `flotilla standby promote`. The command returns when the first load is complete.
-    #[arg(long, requires = "cluster", conflicts_with_all = ["database", "table", "etcd", "prefix", "from", "to", "as_of", "before"])]
+    #[arg(long, requires = "cluster")]
+    #[arg(conflicts_with_all = ["database", "table", "etcd", "prefix", "from", "to", "as_of", "before"])]
     pub follow: bool,
     /// Keep the standby this far behind the clock, so that it can be promoted to a time before a mistake. Default: 0s.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, requires = "follow")]

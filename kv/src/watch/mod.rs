@@ -104,8 +104,8 @@ impl Router {
     }
 
     /// Waits until `request.up_to` is resolved, and returns the changes of the interval, or `None` if they must be read
-    /// with a [`ChangeScan`]. That happens if this gateway has not collected or kept all of them, and after a restore or
-    /// a recovery. The caller limits the wait.
+    /// with a [`ChangeScan`]. That happens if this gateway has not collected or kept all of them, and after a restore
+    /// or a recovery. The caller limits the wait.
     ///
     /// Unlike a watch, this reads nothing from storage, and cannot make a transaction fail. In return, timestamps are
     /// resolved [`PASSIVE_LAG`](flotilla_types::PASSIVE_LAG) late, and not while a SERIALIZABLE transaction has an

@@ -11,7 +11,7 @@ use flotilla_security::rustls;
 use futures::TryStreamExt as _;
 use hyper::StatusCode;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::azure::{MicrosoftAzure, MicrosoftAzureBuilder};
+use object_store::azure::{AzureConfigKey, MicrosoftAzure, MicrosoftAzureBuilder};
 use object_store::client::ReqwestConnector;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
@@ -101,6 +101,7 @@ fn build_client(BucketLocation { bucket, endpoint, service, .. }: BucketLocation
         Service::Azure { account } => {
             let mut builder = MicrosoftAzureBuilder::from_env().with_account(account).with_container_name(bucket);
             if let Some(endpoint) = endpoint {
+                check_azure_endpoint(&builder, &endpoint)?;
                 builder = builder.with_allow_http(endpoint.starts_with("http:")).with_endpoint(endpoint);
             }
             return Ok(Client::Azure(builder.with_http_connector(connector).with_retry(retry).build()?));
@@ -123,6 +124,21 @@ fn build_client(BucketLocation { bucket, endpoint, service, .. }: BucketLocation
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
     }
     Ok(Client::S3(builder.build()?))
+}
+
+/// Fails if the endpoint of a URL would receive a token, which it could use itself. An account key only signs requests.
+fn check_azure_endpoint(builder: &MicrosoftAzureBuilder, endpoint: &str) -> Result<(), Failure> {
+    let configured = |key| builder.get_config_value(&key);
+    let signs = configured(AzureConfigKey::AccessKey).is_some() && configured(AzureConfigKey::Token).is_none();
+    let is_trusted = configured(AzureConfigKey::Endpoint).is_some_and(|it| it.trim_end_matches('/') == endpoint);
+    if signs || is_trusted {
+        return Ok(());
+    }
+    Err(Failure::permanent(
+        "the node sends its token only to its own endpoint: remove `endpoint` from the URL, and set \
+         AZURE_STORAGE_ENDPOINT on every node"
+            .to_owned(),
+    ))
 }
 
 /// Fetches the node's credentials. An unreachable metadata service counts as an outage only if it has responded before:

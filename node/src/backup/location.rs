@@ -10,8 +10,8 @@ use url::Url;
 /// The reason why a URL is rejected. It is a constant, so it cannot quote credentials.
 type Rejection = &'static str;
 
-const UNSUPPORTED: Rejection = "expected an absolute directory, nodelocal://NODE_ID/DIRECTORY, s3://BUCKET/PREFIX[?endpoint=URL&region=REGION], \
-     or az://CONTAINER/PREFIX?account=NAME[&endpoint=URL]";
+const UNSUPPORTED: Rejection = "expected an absolute directory, nodelocal://NODE_ID/DIRECTORY, \
+     s3://BUCKET/PREFIX[?endpoint=URL&region=REGION], or az://CONTAINER/PREFIX?account=NAME[&endpoint=URL]";
 const NODE_LOCAL: &str = "nodelocal://";
 const CREDENTIALS: Rejection = "it must contain no credentials, and no parameters other than one `endpoint` and one \
                                 `region` or `account`; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \

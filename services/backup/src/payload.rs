@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use flotilla_system::jobs::{Job, NewJob};
+use flotilla_system::jobs::{Control, Job, JobId, JobState, Jobs, NewJob};
+use flotilla_system::records::Transaction;
 use flotilla_types::{KeySpan, Timestamp};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -160,4 +161,13 @@ pub(crate) enum VerifyScope {
     UpTo(BackupId),
     /// This backup and those that it builds on.
     Chain(BackupId),
+}
+
+/// Resumes the job `id` if it is paused. Returns the state that it had, unless it has finished.
+pub(crate) async fn resume_in(txn: &Transaction, jobs: &Jobs, id: JobId) -> Result<Option<JobState>> {
+    let state = jobs.unfinished_in(txn).await?.iter().find(|job| job.id == id).map(|job| job.state);
+    if state == Some(JobState::Paused) {
+        jobs.control_in(txn, id, Control::Resume).await?;
+    }
+    Ok(state)
 }

@@ -10,14 +10,15 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use flotilla_system::events::{Event, EventLog};
 use flotilla_system::jobs::{Job, JobContext, JobId, JobUpdate, Jobs};
-use flotilla_system::{SystemError, records, slots};
+use flotilla_system::records::{self, Transaction};
+use flotilla_system::{SystemError, slots};
 use flotilla_types::{Key, Timestamp, nanoseconds};
 use humantime::format_duration;
 use serde::{Deserialize, Serialize};
 
 use crate::collection::Collection;
 use crate::environment::Environment;
-use crate::payload::{BACKUP, BackupMode, LOG, RESTORE, VERIFY, find_job, new_job};
+use crate::payload::{BACKUP, BackupMode, LOG, RESTORE, VERIFY, find_job, new_job, resume_in};
 use crate::protection::Owner;
 use crate::{BackupId, BackupLocation, Manifest, Result};
 
@@ -168,7 +169,7 @@ fn check_conflicts(schedules: &Schedules, name: &str, url: &str) -> Result<()> {
 /// Stores a schedule whose options have passed [`validate`].
 pub(crate) async fn set(
     env: &Environment,
-    events: &EventLog,
+    (jobs, events): (&Jobs, &EventLog),
     name: &str,
     options: &ScheduleOptions,
     deadline: Duration,
@@ -194,7 +195,8 @@ pub(crate) async fn set(
             log_job,
             log_end: None,
         };
-        schedules.insert(name.to_owned(), schedule.clone());
+        let replaced = schedules.insert(name.to_owned(), schedule.clone());
+        let_log_job_end(&txn, jobs, replaced.filter(|_| log_job.is_none())).await?;
         txn.put(&key(), &schedules).await?;
         let (every, kept) = (format_duration(options.interval), format_duration(options.retention));
         let (url, how) = (&options.url, if options.continuous { " continuously, and in full" } else { "" });
@@ -205,10 +207,25 @@ pub(crate) async fn set(
     .await
 }
 
-pub(crate) async fn delete(env: &Environment, events: &EventLog, name: &str, deadline: Duration) -> Result<bool> {
+/// Resumes the job of a schedule that no longer needs it. A paused job would not notice, and would keep its slot.
+async fn let_log_job_end(txn: &Transaction, jobs: &Jobs, schedule: Option<Schedule>) -> Result<()> {
+    match schedule.and_then(|schedule| schedule.log_job) {
+        Some((job, _)) => resume_in(txn, jobs, job).await.map(drop),
+        None => Ok(()),
+    }
+}
+
+pub(crate) async fn delete(
+    env: &Environment,
+    (jobs, events): (&Jobs, &EventLog),
+    name: &str,
+    deadline: Duration,
+) -> Result<bool> {
     let existed = records::transact(&env.router, deadline, |txn| async move {
         let mut schedules: Schedules = txn.get_for_update(&key()).await?.unwrap_or_default();
-        let existed = schedules.remove(name).is_some();
+        let removed = schedules.remove(name);
+        let existed = removed.is_some();
+        let_log_job_end(&txn, jobs, removed).await?;
         if existed {
             txn.put(&key(), &schedules).await?;
             events.append(&txn, Event::new("schedule.removed", format!("schedule {name} was removed"))).await?;
@@ -334,9 +351,9 @@ pub(crate) async fn after_backup(
     })
 }
 
-/// Deletes the chains that end before `cutoff` and have the same schedule as `newest`, and their log. Keeps a backup whose manifest is
-/// damaged or from another collection. Does nothing while a job of this cluster reads the collection. Returns the
-/// number of deleted backups.
+/// Deletes the chains that end before `cutoff` and have the same schedule as `newest`, and their log. Keeps a backup
+/// whose manifest is damaged or from another collection. Does nothing while a job of this cluster reads the collection.
+/// Returns the number of deleted backups.
 async fn delete_expired(
     env: &Environment,
     jobs: &Jobs,

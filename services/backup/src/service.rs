@@ -236,8 +236,8 @@ impl Backups {
         self.before(deadline, standby::promote(&self.env, &self.jobs, options)).await
     }
 
-    /// Starts the job that makes this cluster reject writes, or returns the one that exists. Its progress reaches 1 when
-    /// the continuous backups have all changes.
+    /// Starts the job that makes this cluster reject writes, or returns the one that exists. Its progress reaches 1
+    /// when the continuous backups have all changes.
     ///
     /// # Errors
     /// Returns `Rejected` if there is no continuous backup, or a restore is running.
@@ -274,7 +274,7 @@ impl Backups {
             self.env.router.require_version(ClusterVersion::V0_2)?;
         }
         let url = self.claim(options.location(), false, deadline).await?.url;
-        schedule::set(&self.env, &self.events, name, &ScheduleOptions { url, ..options }, deadline).await
+        schedule::set(&self.env, (&self.jobs, &self.events), name, &ScheduleOptions { url, ..options }, deadline).await
     }
 
     /// Deletes a schedule but not its backups, and returns whether it existed. A running backup continues.
@@ -282,7 +282,7 @@ impl Backups {
     /// # Errors
     /// See [`Backups`]. The call can be repeated after any error.
     pub async fn delete_schedule(&self, name: &str, deadline: Duration) -> Result<bool> {
-        schedule::delete(&self.env, &self.events, name, deadline).await
+        schedule::delete(&self.env, (&self.jobs, &self.events), name, deadline).await
     }
 
     /// Returns all schedules.

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_system::SystemError;
-use flotilla_system::jobs::{Control, JobId, JobState, Jobs};
+use flotilla_system::jobs::{JobId, JobState, Jobs};
 use flotilla_system::records::{self, Transaction};
 use flotilla_types::{Key, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::collection::format_time;
 use crate::environment::Environment;
-use crate::payload::{DEMOTE, Payload, RestoreWork};
+use crate::payload::{DEMOTE, Payload, RestoreWork, resume_in};
 use crate::{BackupId, Result, access};
 
 /// The stages of a standby, in their order.
@@ -147,8 +147,8 @@ pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOpti
     };
     records::transact(&env.router, env.deadline(), |txn| async move {
         let standby = update_in(&txn, request).await?;
-        if jobs.unfinished_in(&txn).await?.iter().any(|job| job.id == standby.job && job.state != JobState::Running) {
-            jobs.control_in(&txn, standby.job, Control::Resume).await?;
+        if resume_in(&txn, jobs, standby.job).await? == Some(JobState::Cancelling) {
+            return Err(SystemError::Rejected(format!("job {} is being cancelled, and deletes the data", standby.job)));
         }
         Ok(standby)
     })

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytesize::ByteSize;
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate};
+use flotilla_types::Timestamp;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -114,10 +115,23 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
         (1, _) => return Err(SystemError::Rejected(reported)),
         (count, _) => return Err(SystemError::Rejected(format!("{count} files are damaged, including:\n{reported}"))),
     };
-    let log =
-        checkpoint.log_checked.map(|end| format!("so is the continuous backup up to {}", format_time(end.timestamp())));
+    let log = match checkpoint.log_checked {
+        Some(end) => Some(describe_log(collection, &ids, end.timestamp()).await?),
+        None => None,
+    };
     let status = Vec::from_iter([status].into_iter().chain(log).chain(unchecked.note())).join("; ");
     context.update(JobUpdate::default().progress(1.0, status).finish()).await
+}
+
+/// Returns the status of a log whose files up to `end` are intact. Fails if no backup leads to `end`.
+async fn describe_log(collection: &Collection, backups: &BTreeSet<BackupId>, end: Timestamp) -> Result<String> {
+    let (log, status) = (collection.log().await?, format!("so is the continuous backup up to {}", format_time(end)));
+    let reach = |backup: Option<&BackupId>| backup.map_or(end, |id| log.reach(id.timestamp()));
+    let (of_oldest, of_newest) = (reach(backups.first()), reach(backups.last()));
+    if of_newest < end {
+        return Err(collection.gap(of_newest, log.resumption(of_newest).unwrap_or(end)));
+    }
+    Ok(if of_oldest < end { format!("{status}, except for the gaps that `flotilla backup ls` shows") } else { status })
 }
 
 async fn select_segments(collection: &Collection, work: &VerifyWork) -> Result<Vec<SegmentId>> {

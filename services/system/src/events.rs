@@ -41,6 +41,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kinds of event that this version records. docs/guides/operations.md lists them too.
 pub(crate) const KINDS: &[&str] = &[
+    "backup.damaged",
     "etcd.dropped",
     "etcd.imported",
     "etcd.importing",

@@ -59,8 +59,8 @@ pub async fn get(router: &Router, name: &str, deadline: Duration) -> Result<Opti
     records::get(router, &key(name), deadline).await
 }
 
-/// Creates a slot whose consumer needs the changes above `confirmed`, unless it exists. Its reader must
-/// call [`Reader::protect`] before these changes are garbage-collected.
+/// Creates a slot whose consumer needs the changes above `confirmed`, unless it exists. Its reader must call
+/// [`Reader::protect`] before these changes are garbage-collected.
 ///
 /// # Errors
 /// Fails if a transaction step fails.
@@ -206,8 +206,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Moves the slot's protection to `spans` and the confirmed timestamp. This sends a request to each of their ranges,
-    /// so call it rarely, but more often than `gc.ttl`.
+    /// Moves the slot's protection to `spans` and the confirmed timestamp. This sends a request to each of their
+    /// ranges, so call it rarely, but more often than `gc.ttl`.
     ///
     /// # Errors
     /// Returns `BelowGcThreshold` if some changes are gone. See [`Router::protect`] for the others.

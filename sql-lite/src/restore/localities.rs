@@ -77,11 +77,15 @@ pub(super) fn check(snapshot: &Snapshot, restored: &[Descriptor], members: (&[Me
         }
         check_possible(regions, ids.iter().filter_map(|id| snapshot.table(*id)), members).map_err(|error| {
             let (name, reason) = (quote_identifier(&database.header.name), &error.message);
-            let message = format!("cannot place database {name} in this cluster: {reason}; add the nodes, {ADVICE}");
-            SqlError::new(error.state, message)
+            SqlError::new(error.state, format!("cannot place database {name} in this cluster: {reason}"))
         })?;
     }
     Ok(())
+}
+
+/// Completes an error of [`check`] for a restore that has not started.
+pub(super) fn with_advice(error: &SqlError) -> SqlError {
+    SqlError::new(error.state, format!("{}; add the nodes, {ADVICE}", error.message))
 }
 
 /// Returns the records that the `restored` relations will have in `snapshot`.

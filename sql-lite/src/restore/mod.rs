@@ -211,13 +211,19 @@ impl RestoreCatalog {
             self.catalog.allocate_ids(self.catalog.router(), count, deadline).await?
         };
         let (descriptors, _) = adapted(selection, source, first_id, &cluster)?;
+        let problem = self.find_unplaceable(&with_descriptors(cluster, &descriptors), &descriptors, deadline).await?;
+        problem.map_or(Ok(first_id), |problem| Err(localities::with_advice(&problem)))
+    }
+
+    /// Returns why this cluster's nodes cannot place the `restored` descriptors, which `snapshot` contains.
+    async fn find_unplaceable(
+        &self,
+        snapshot: &Snapshot,
+        restored: &[Descriptor],
+        deadline: Duration,
+    ) -> Result<Option<SqlError>> {
         let members = ddl::members(&self.services, self.catalog.router(), deadline).await?;
-        localities::check(
-            &with_descriptors(cluster, &descriptors),
-            &descriptors,
-            (&members, self.catalog.router().cluster_version()),
-        )
-        .map(|()| first_id)
+        Ok(localities::check(snapshot, restored, (&members, self.catalog.router().cluster_version())).err())
     }
 
     /// Commits the descriptors, unless the restore already has an outcome.
@@ -240,7 +246,14 @@ impl RestoreCatalog {
             Some(Outcome::Aborted) => return Err(error!(UNDEFINED_OBJECT, "the restore was aborted; start a new one")),
             None => {}
         }
-        let notes = put_descriptors(&catalog, source, first_id, job, deadline).await?;
+        let mut notes = put_descriptors(&catalog, source, first_id, job, deadline).await?;
+        if matches!(source.scope, SqlScope::Standby { .. }) {
+            // The primary may have added regions since the first load, which must not keep the standby from serving.
+            let snapshot = catalog.snapshot();
+            let restored: Vec<_> = snapshot.descriptors().cloned().collect();
+            let problem = self.find_unplaceable(&snapshot, &restored, deadline).await?;
+            notes.extend(problem.map(|it| format!("{}: add the nodes, or change its regions", it.message)));
+        }
         let value = Some(keys::encode(&Outcome::Published { notes: notes.clone() })?);
         let mut writes = vec![KeyWrite { key, value, must_be_absent: false }];
         if let SqlScope::Standby { id_counter } = &source.scope {

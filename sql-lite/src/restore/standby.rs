@@ -47,7 +47,7 @@ pub(super) async fn reserve_ids(router: &Router, deadline: Duration) -> Result<(
     let reserve = |old: Option<&Bytes>, is_reserved: bool| match old {
         Some(_) if !is_reserved => Err(error!(
             DUPLICATE_OBJECT,
-            "a standby must be a new cluster, but SQL objects have been created in this one"
+            "a standby must be a new cluster, but this one has had SQL objects, or the rows of another standby"
         )),
         _ => Ok(Some(encode_counter(keys::STANDBY_IDS))),
     };

@@ -166,7 +166,8 @@ impl WatchRegistry {
             (self.config.memory_max / 2, &mut self.subscriptions.get_mut(&id)?.subscription);
         self.recent_bytes -= subscription.bytes();
         let result = change(subscription);
-        subscription.shrink_to(recent_max / 4);
+        // A passive subscription holds a whole interval, and one range may have most of the cluster's writes.
+        subscription.shrink_to(if subscription.is_passive() { recent_max } else { recent_max / 4 });
         self.recent_bytes += subscription.bytes();
         for output in subscription.take_outputs() {
             match output {

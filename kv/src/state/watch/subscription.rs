@@ -259,6 +259,10 @@ impl Subscription {
         self.want(timestamp);
     }
 
+    pub(crate) const fn is_passive(&self) -> bool {
+        self.is_passive
+    }
+
     /// Requests that the frontier reach `timestamp` as soon as possible.
     fn want(&mut self, timestamp: Timestamp) {
         if !self.is_passive {

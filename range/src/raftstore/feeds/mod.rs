@@ -14,8 +14,8 @@
 //! advances by itself. It is never ahead of this store's clock, and stays `WRITER_LAG` behind it where step 2 would
 //! make transactions fail.
 //!
-//! A *passive* subscription has only the periodic target, `PASSIVE_LAG` behind the clock, where step 2 has no effect. It
-//! waits for the SERIALIZABLE transactions in step 3 instead of pushing them.
+//! A *passive* subscription has only the periodic target, `PASSIVE_LAG` behind the clock, where step 2 has no effect.
+//! It waits for the SERIALIZABLE transactions in step 3 instead of pushing them.
 //!
 //! # Idle segments
 //!

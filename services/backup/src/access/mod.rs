@@ -23,7 +23,9 @@ async fn connect(env: &Environment, location: &BackupLocation) -> Result<Collect
         env.router.require_version(ClusterVersion::V0_2)?;
     }
     let mut collection = Collection::connect(&env.storage, location).await?;
-    collection.ignores_log = env.router.cluster_version() < ClusterVersion::V0_2;
+    // A node that has just started may not know the cluster version yet.
+    collection.ignores_log =
+        env.router.cluster_version() < ClusterVersion::V0_2 && env.cluster_version().await? < ClusterVersion::V0_2.0;
     Ok(collection)
 }
 

@@ -1,8 +1,8 @@
 //! The *log* of a collection: the changes that a continuous backup has written (docs/design/backup.md, "The log").
 //!
 //! A *segment* has all versions of an interval of time, and exists once its manifest does. That is true of it whoever
-//! wrote it, so segments may overlap, and a former owner of the job can do no harm. Consecutive segments are merged into
-//! one of the next *level*, and deleted some time later.
+//! wrote it, so segments may overlap, and a former owner of the job can do no harm. Consecutive segments are merged
+//! into one of the next *level*, and deleted some time later.
 //!
 //! A restore needs a backup, and segments without a gap from its end to the restore time.
 
@@ -164,9 +164,11 @@ impl Log {
         self.0.iter().copied().filter(extends).collect()
     }
 
-    /// Returns the first `count` consecutive segments of one level, from the lowest level that has as many.
-    pub(crate) fn mergeable(&self, count: usize) -> Option<Vec<SegmentId>> {
-        let outermost = self.outermost();
+    /// Returns the first `count` consecutive segments of one level, from the lowest level that has as many. Ignores
+    /// those that start before `from`.
+    pub(crate) fn mergeable(&self, count: usize, from: Timestamp) -> Option<Vec<SegmentId>> {
+        let mut outermost = self.outermost();
+        outermost.retain(|id| id.start.timestamp() >= from);
         let runs = outermost.chunk_by(|a, b| a.level == b.level && b.start <= a.end);
         let runs = runs.filter(|run| run.len() >= count && run[0].level < LEVEL_MAX);
         runs.min_by_key(|run| run[0].level).map(|run| run[..count].to_vec())
@@ -281,8 +283,10 @@ impl Collection {
         self.delete_segments(|log, id| is_old(id) && log.was_merged(id)).await
     }
 
-    /// Deletes the segments that end at or before `limit`.
+    /// Deletes the segments that end at or before `limit`. Keeps the files above the newest manifest, which a log that
+    /// lags has yet to commit.
     pub(crate) async fn delete_log_through(&self, limit: Timestamp) -> Result<()> {
+        let limit = limit.min(self.log().await?.end().map_or(Timestamp::ZERO, BackupId::timestamp));
         self.delete_segments(|_, id| id.end.timestamp() <= limit).await
     }
 
@@ -346,7 +350,7 @@ mod tests {
             prop_assert_eq!(log.reach(from) >= to, is_covered(&log.0));
             prop_assert_eq!(is_covered(&log.outermost()), is_covered(&log.0));
             prop_assert_eq!(log.cover(from, to).map(|ids| is_covered(&ids)), is_covered(&log.0).then_some(true));
-            if let Some(run) = log.mergeable(3) {
+            if let Some(run) = log.mergeable(3, Timestamp::ZERO) {
                 prop_assert!((run[0].start.0 + 1..=run[2].end.0).all(|time| has(&run, time)));
             }
         }

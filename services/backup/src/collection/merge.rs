@@ -307,7 +307,8 @@ mod tests {
             };
             let expected: Vec<_> = (2..18).filter_map(replay).collect();
 
-            let history: BTreeSet<_> = files.iter().flatten().filter(|(key, _)| (2..18).contains(key)).copied().collect();
+            let history: BTreeSet<_> =
+                files.iter().flatten().filter(|(key, _)| (2..18).contains(key)).copied().collect();
 
             files.sort();
             let files: Vec<Vec<Version>> = files.into_iter().map(|file| file.iter().map(version).collect()).collect();
@@ -316,7 +317,8 @@ mod tests {
             };
             let span = KeySpan { start: Key::new(vec![2]), end: Key::new(vec![18]) };
             let bytes_max = rows_max * (ROW_OVERHEAD + 2);
-            let mut reader = RowReader::new(Box::new(open.clone()), span.clone(), Timestamp::from_wall(at.into()), bytes_max);
+            let mut reader =
+                RowReader::new(Box::new(open.clone()), span.clone(), Timestamp::from_wall(at.into()), bytes_max);
             let mut actual = Vec::new();
             while let Some(row) = block_on(reader.next()).unwrap() {
                 prop_assert!(reader.bytes <= bytes_max);

@@ -1,7 +1,7 @@
 //! Lets each node write the changes that it has in memory, for one interval after another.
 //!
-//! A node collects the changes of the spans for which it was asked last time. The assignment of spans to nodes is
-//! therefore kept for a while. It affects only speed: a node that lacks the changes of a span says so.
+//! A node collects the changes of the spans of its last task. The assignment of spans to nodes is therefore kept for a
+//! while. It affects only speed: a node that lacks the changes of a span reports that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

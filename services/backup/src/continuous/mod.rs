@@ -23,7 +23,7 @@ use flotilla_kv::KvError;
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate};
 use flotilla_system::slots::{self, Reader};
-use flotilla_types::{KeySpan, PASSIVE_LAG};
+use flotilla_types::{KeySpan, PASSIVE_LAG, Timestamp};
 use futures::channel::mpsc;
 use futures::future::{BoxFuture, Either, join3, select};
 use futures::{SinkExt, StreamExt, TryStreamExt, stream};
@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use self::capture::{Capturer, Part};
+use self::merge::Maintainer;
 use crate::collection::{Collection, Layer, Segment};
 use crate::environment::Environment;
 use crate::payload::Payload;
@@ -43,6 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of captured intervals that wait for an export.
 const QUEUED_MAX: usize = 720;
 const CONCURRENT_RANGES: usize = 64;
+const REPLACED: &str = "the backups at its URL were replaced";
 
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
@@ -150,22 +152,27 @@ impl LogWriter<'_> {
     }
 
     async fn write(&self) -> Infallible {
-        let (collection, reader) = loop {
+        let (collection, reader, job_start) = loop {
             if let Some(opened) = self.attempt(Activity::Commit, self.open().await).await {
                 break opened;
             }
         };
         let ((queue, parts), start) = (mpsc::channel(QUEUED_MAX), BackupId::at_or_below(reader.slot().confirmed));
-        join3(self.capture(&collection, start, queue), self.commit(&collection, reader, parts), self.merge(&collection))
-            .await
-            .0
+        join3(
+            self.capture(&collection, start, queue),
+            self.commit(&collection, reader, parts),
+            self.merge(&collection, job_start),
+        )
+        .await
+        .0
     }
 
-    /// Opens the collection, and becomes the reader of the slot. The first owner creates the slot.
-    async fn open(&self) -> Result<(Collection, Reader)> {
+    /// Opens the collection, and becomes the reader of the slot. The first owner creates the slot. Also returns the
+    /// start of the job's first segment.
+    async fn open(&self) -> Result<(Collection, Reader, BackupId)> {
         let (env, job) = (self.env, self.context.job());
         let (collection, start) = match self.context.stored_checkpoint::<Checkpoint>().await? {
-            Some(stored) => (access::reopen(env, &self.location, &stored.collection).await?, stored.start),
+            Some(stored) => (self.reopen(&stored.collection).await?, stored.start),
             None => (access::open_for_writing(env, &self.location, false).await?.0, BackupId::at_or_below(env.now())),
         };
         let checkpoint = &Checkpoint { collection: collection.id()?.to_owned(), start, epoch: job.epoch };
@@ -178,7 +185,18 @@ impl LogWriter<'_> {
         };
         self.context.transact(acquire).await?;
         let reader = acquired.lock().take().expect("the transaction has acquired the slot");
-        self.protect(&reader).await.map(|()| (collection, reader))
+        self.protect(&reader).await.map(|()| (collection, reader, start))
+    }
+
+    async fn reopen(&self, id: &str) -> Result<Collection> {
+        let (env, name) = (self.env, schedule::slot_name(self.context.job().id));
+        // An empty URL may only lack its mount, so the job keeps trying there.
+        if access::open_for_reading(env, &self.location).await?.id().is_ok_and(|found| found != id)
+            && let Some(slot) = slots::get(&env.router, &name, env.deadline()).await?
+        {
+            slots::lose(&env.router, self.context.events(), &slot, REPLACED, env.deadline()).await?;
+        }
+        access::reopen(env, &self.location, id).await
     }
 
     async fn protect(&self, reader: &Reader) -> Result<()> {
@@ -233,7 +251,7 @@ impl LogWriter<'_> {
             self.unless_collected(reader, self.export(collection, reader, part).await).await?;
         }
         if collection.is_replaced().await? {
-            return self.lose(reader, "the backups at its URL were replaced").await;
+            return self.lose(reader, REPLACED).await;
         }
         let record = |txn| async move {
             access::record_segment(&txn, collection_id, id.end).await.map(|()| JobUpdate::default())
@@ -286,9 +304,13 @@ impl LogWriter<'_> {
         Ok(())
     }
 
-    async fn merge(&self, collection: &Collection) {
+    async fn merge(&self, collection: &Collection, job_start: BackupId) {
+        let Self { env, context, ref schedule, .. } = *self;
+        let (unmergeable_to, reported_to) = (Timestamp::ZERO, job_start.timestamp());
+        let mut maintainer = Maintainer { env, context, collection, schedule, unmergeable_to, reported_to };
+        metrics::counter!("flotilla_backup_log_damage_total").increment(0);
         loop {
-            let result = merge::merge_and_delete(self.env, self.context.job().id, collection).await;
+            let result = maintainer.step().await;
             let interval = self.attempt(Activity::Merge, result).await.unwrap_or(PASSIVE_LAG);
             self.env.router.clock().sleep(interval).await;
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate};
-use flotilla_types::{Key, KeySpan, keys};
+use flotilla_types::{Key, KeySpan, Timestamp, keys};
 use futures::future::BoxFuture;
 
 use super::destination::Destination;
@@ -24,6 +24,12 @@ impl DemotionJob {
         Destination { env: &self.0, job: context.job().id, spans: vec![KeySpan { start: keys::SQL, end: Key::MAX }] }
     }
 
+    /// Returns the time up to which all continuous backups have the changes, or `None` if there are none.
+    async fn oldest_log_end(&self) -> Result<Option<Timestamp>> {
+        let schedules = schedule::read(&self.0.router, self.0.deadline()).await?;
+        Ok(schedules.values().filter(|it| it.options.continuous).map(|it| it.log_end.unwrap_or_default()).min())
+    }
+
     async fn run(&self, context: &JobContext) -> Result<()> {
         let (env, update) = (&self.0, JobUpdate::default());
         let at: BackupId = if let Some(at) = context.job().checkpoint()? {
@@ -37,15 +43,27 @@ impl DemotionJob {
             context.update(update.clone().checkpoint(&at)?.progress(0.5, "waiting for the continuous backup")).await?;
             at
         };
-        let is_behind =
-            |schedule: &schedule::Schedule| schedule.options.continuous && schedule.log_end < Some(at.timestamp());
-        while schedule::read(&env.router, env.deadline()).await?.values().any(is_behind) {
+        while self.oldest_log_end().await?.is_none_or(|end| end < at.timestamp()) {
             env.router.clock().sleep(POLL_INTERVAL).await;
         }
         let status =
             format!("the cluster rejects writes, and its last one before {} is backed up", format_time(at.timestamp()));
         context.update(update.progress(1.0, status)).await?;
         std::future::pending().await
+    }
+
+    async fn undo(&self, context: &JobContext) -> Result<()> {
+        // For as long as the newest segment says that the cluster is demoted, a standby takes it to have all writes.
+        if context.stored_checkpoint::<BackupId>().await?.is_some() {
+            let cancelled = self.0.now();
+            let status = "waiting for the continuous backup to tell standbys that the demotion is undone";
+            context.update(JobUpdate::default().progress(0.0, status)).await?;
+            while self.oldest_log_end().await?.is_some_and(|end| end <= cancelled) {
+                self.0.router.clock().sleep(POLL_INTERVAL).await;
+            }
+        }
+        self.ranges(context).make_writable().await?;
+        context.update(JobUpdate::default().progress(0.0, "the cluster accepts writes again")).await
     }
 }
 
@@ -55,9 +73,6 @@ impl JobKind for DemotionJob {
     }
 
     fn clean_up<'a>(&'a self, context: &'a JobContext) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            self.ranges(context).bring_online().await?;
-            context.update(JobUpdate::default().progress(0.0, "the cluster accepts writes again")).await
-        })
+        Box::pin(self.undo(context))
     }
 }

@@ -77,6 +77,19 @@ impl Destination<'_> {
         .await
     }
 
+    /// Undoes [`Self::make_read_only`], even if that has not reached every range.
+    pub(super) async fn make_writable(&self) -> Result<()> {
+        self.for_each_range(|rest| async move {
+            // A range keeps its history, and its watchers, only if the job ends there after this phase.
+            match self.set_range_phase(&rest, RestorePhase::ReadOnly).await {
+                Ok(_) | Err(KvError::Invalid { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+            Ok(Some(self.set_range_phase(&rest, RestorePhase::Ended).await?))
+        })
+        .await
+    }
+
     /// Fails if a range is no longer offline. A recovery from a lost quorum causes that, and may have lost its rows.
     pub(super) async fn check_still_offline(&self) -> Result<()> {
         self.for_each_range(|span| async move {

@@ -17,7 +17,7 @@ use flotilla_types::{ClusterVersion, SafetyRule, Timestamp};
 use futures::TryStreamExt;
 
 use super::checkpoint::{Checkpoint, Stage, Step};
-use super::stages::{Restore, partitions_of, wait_for_clock};
+use super::stages::{Restore, check_metadata, partitions_of, wait_for_clock};
 use crate::collection::{Collection, format_time};
 use crate::environment::Environment;
 use crate::payload::RestoreWork;
@@ -25,6 +25,9 @@ use crate::tasks::{Dispatcher, Work};
 use crate::{BackupLocation, Result, Standby, StandbyState, access, standby};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a standby checks the files that only a promotion reads. It stops at damage, so that its lag raises an
+/// alert while the primary can still take another full backup.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
 
 pub(super) struct Follower<'a> {
@@ -38,8 +41,9 @@ impl Follower<'_> {
     /// Applies changes until the standby is promoted, and returns the checkpoint of [`Stage::BringingOnline`].
     pub(super) async fn run(&self) -> Result<Checkpoint> {
         let (mut backoff, mut collection, mut reported) = (RETRY_BACKOFF, None, None);
+        let mut next_check = self.env.mono() + CHECK_INTERVAL;
         loop {
-            match self.advance(&mut collection).await {
+            match self.advance(&mut collection, &mut next_check).await {
                 Ok(Some(checkpoint)) => return Ok(checkpoint),
                 Ok(None) if reported.take().is_some() => {
                     backoff = RETRY_BACKOFF;
@@ -61,7 +65,7 @@ impl Follower<'_> {
     }
 
     /// Begins or completes one step, or waits a moment for one.
-    async fn advance(&self, opened: &mut Option<Collection>) -> Result<Option<Checkpoint>> {
+    async fn advance(&self, opened: &mut Option<Collection>, next_check: &mut Duration) -> Result<Option<Checkpoint>> {
         let Self { env, context, location, work } = *self;
         let mut checkpoint: Checkpoint = context.stored_checkpoint().await?.expect("the first load has stored one");
         if checkpoint.stage == Stage::BringingOnline {
@@ -82,6 +86,10 @@ impl Follower<'_> {
                 .run()
                 .await?;
         } else if let Some(next) = self.next_step(collection, &standby, step).await? {
+            if standby.promotion.is_none() && env.mono() >= *next_check {
+                check_metadata(env, Step { after: None, ..next }.view(env, collection).await?, work).await?;
+                *next_check = env.mono() + CHECK_INTERVAL;
+            }
             self.begin(collection, &standby, Checkpoint { step: Some(next), ..checkpoint }).await?;
         } else {
             env.router.clock().sleep(POLL_INTERVAL).await;

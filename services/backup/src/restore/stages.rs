@@ -89,6 +89,12 @@ async fn read_sql(env: &Environment, view: &mut BackupView, work: &RestoreWork) 
     Ok(Some(SqlSource { catalog, scope, own_as_of, without_localities }))
 }
 
+/// Fails if a promotion could not read the records that it interprets from `view`.
+pub(super) async fn check_metadata(env: &Environment, mut view: BackupView, work: &RestoreWork) -> Result<()> {
+    let metadata = Metadata::read(env, &mut view, work).await?;
+    etcd::find_restored(&view, &work.target, &metadata.incomplete_spans).await.map(drop)
+}
+
 pub(super) fn partitions_of(env: &Environment, view: &BackupView, concurrency: usize) -> Vec<KeySpan> {
     partitions::divide(&view.files, env.peers.reachable().len() + 1, concurrency)
 }

@@ -41,7 +41,7 @@ pub(super) async fn run(
     let mut results: FuturesUnordered<_> = spans.into_iter().map(|(_, span)| take(span)).collect();
     let (mut captured, mut versions) = (Captured::default(), Vec::new());
     while let Some((span, result)) = results.next().await {
-        match result {
+        match result.map(|changes| changes.filter(|_| router.follows(SafetyRule::LogIsPassive))) {
             Some(Some(changes)) => versions.extend(changes.into_iter().map(Version::from)),
             Some(None) => captured.missed.extend(router.follows(SafetyRule::LogFillsGaps).then_some(span)),
             None => captured.unresolved.push(span),

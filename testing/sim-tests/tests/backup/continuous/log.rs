@@ -49,7 +49,11 @@ fn every_listed_time_is_restorable_after_merges() {
 
 #[test]
 fn steady_state_scans_nothing_wakes_no_range_and_has_a_file_per_node() {
-    let sim = &mut primary(None);
+    check_with_and_without(SafetyRule::LogIsPassive, "C8", run_in_steady_state);
+}
+
+fn run_in_steady_state(rule: Option<SafetyRule>) {
+    let sim = &mut primary(rule);
     sim.fill(600, 0);
     let names: Vec<_> = (0..12).map(|number| format!("{DATA}{:03}", number * 50)).collect();
     for (name, store) in names.iter().zip((1..=3).cycle()) {
@@ -58,7 +62,7 @@ fn steady_state_scans_nothing_wakes_no_range_and_has_a_file_per_node() {
     }
     sim.start_log();
     let (idle, busy) = names.split_at(3);
-    sim.wait_until(|sim| idle.iter().all(|name| sim.replicas(&key(name)).iter().all(|replica| replica.asleep)));
+    sim.advance(30 * SECOND);
     let before = sim.paths("changes/0/");
     // This lasts longer than an assignment of ranges to nodes, and moves the protection several times.
     for _ in 0..70 {
@@ -316,4 +320,66 @@ fn retention_keeps_every_time_of_its_period_and_deletes_the_rest() {
     sim.assert_restores(cutoff);
     let ends_early = |path: &String| path.split('_').nth(1).is_some_and(|end| *end <= *manifests[0].id.to_string());
     assert!(first.id < manifests[0].id && !sim.paths("").iter().any(ends_early), "{:?}", sim.paths(""));
+}
+
+#[test]
+fn lost_file_is_reported_and_followed_by_a_full_backup() {
+    for (directory, verified) in [("segments/", "has a gap from"), ("changes/0/", "is missing")] {
+        let sim = &mut primary(None);
+        sim.start_log();
+        let (job, first_backup, known) = (sim.log_job().id, schedule(sim).last_backup, sim.paths(""));
+        let (mut round, mut lost) = (0, None);
+        // A merge would make the file unnecessary.
+        sim.storage.inject(|_, path| path.starts_with("changes/1/").then_some(Fault::LoseRequest));
+        while lost.is_none() {
+            round += 1;
+            sim.fill(10, round);
+            sim.await_log();
+            let is_new = |path: &String| !known.contains(path) && (is_data(path) || directory == "segments/");
+            lost = sim.paths(directory).into_iter().rfind(is_new);
+        }
+        sim.await_log();
+        sim.set_adopting(false);
+        sim.wait_until(|sim| sim.job(job).lease.is_none());
+        let mut files = sim.storage.files();
+        files.remove(&lost.unwrap());
+        sim.storage.set_files(files);
+        sim.storage.inject(|_, path| path.starts_with("changes/1/").then_some(Fault::LoseRequest));
+        sim.set_adopting(true);
+        let verification = sim.start_verify(None);
+        assert_contains(sim.failure(verification), verified);
+        sim.storage.heal();
+        sim.wait_until(|sim| schedule(sim).last_backup > first_backup);
+        sim.fill(10, 100);
+        let end = sim.await_log();
+        assert_eq!(sim.restored(None), sim.content(DATA));
+        assert_eq!(sim.log_job().id, job);
+        let merged = sim.paths("changes/1/").pop();
+        sim.wait_until(|sim| sim.fill(1, 101) > end && sim.paths("changes/1/").pop() > merged);
+    }
+}
+
+#[test]
+fn removed_schedule_ends_its_paused_job() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let job = sim.log_job().id;
+    sim.control(job, Control::Pause).unwrap();
+    delete(sim);
+    sim.succeed(job);
+}
+
+#[test]
+fn job_that_restarts_with_replaced_backups_fails_and_is_started_again() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let job = sim.log_job().id;
+    sim.control(job, Control::Pause).unwrap();
+    sim.wait_until(|sim| sim.job(job).lease.is_none());
+    sim.storage.set_files(Default::default());
+    sim.full_backup();
+    sim.control(job, Control::Resume).unwrap();
+    assert_contains(format!("{:?}", sim.finish(job)), "were replaced");
+    sim.wait_until(|sim| sim.log_job().id != job);
+    sim.await_log();
 }

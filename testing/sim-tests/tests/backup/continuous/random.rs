@@ -25,7 +25,8 @@ use crate::backup::storage::{Fault, MemoryStorage};
 use crate::coordination::harness::commit_paths;
 
 const SCHEMA: &str = "CREATE TABLE parent (id serial PRIMARY KEY, u int UNIQUE, v int);
-    CREATE TABLE child (parent int REFERENCES parent ON DELETE CASCADE, w int); CREATE TABLE loaded (n int PRIMARY KEY, m int)";
+    CREATE TABLE child (parent int REFERENCES parent ON DELETE CASCADE, w int);
+    CREATE TABLE loaded (n int PRIMARY KEY, m int)";
 /// `$` becomes a random number.
 const STATEMENTS: [&str; 14] = [
     "INSERT INTO parent (u, v) VALUES ($, $)",
@@ -43,8 +44,9 @@ const STATEMENTS: [&str; 14] = [
     "CREATE TABLE copy AS SELECT n FROM generate_series(1, 20) n",
     "DROP TABLE copy",
 ];
-const QUERIES: &str = "SELECT * FROM parent ORDER BY 1; SELECT * FROM child ORDER BY 1, 2; SELECT * FROM loaded ORDER BY 1;
-    SELECT indexrelid::regclass::text FROM pg_index WHERE indisvalid ORDER BY 1; SELECT relname FROM pg_class WHERE relname = 'copy'";
+const QUERIES: &str = "SELECT * FROM parent ORDER BY 1; SELECT * FROM child ORDER BY 1, 2;
+    SELECT * FROM loaded ORDER BY 1; SELECT indexrelid::regclass::text FROM pg_index WHERE indisvalid ORDER BY 1;
+    SELECT relname FROM pg_class WHERE relname = 'copy'";
 /// The difference between two clocks that the faults can cause.
 const SKEW: Duration = Duration::from_millis(250);
 

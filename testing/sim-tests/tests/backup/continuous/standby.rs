@@ -109,8 +109,39 @@ fn cancelled_demotion_lets_the_primary_write_again() {
     pair.primary.control(job, Control::Cancel).unwrap();
     pair.primary.finish(job);
     pair.primary.write(&["key"], "value");
-    pair.catch_up();
     assert_contains(pair.standby.request_promotion(PLANNED).unwrap_err(), "may still accept writes");
+}
+
+#[test]
+fn demotion_that_is_cancelled_early_keeps_the_history() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let before = sim.write(&["data/key"], "value");
+    sim.set_adopting(false);
+    let job = sim.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id;
+    sim.control(job, Control::Cancel).unwrap();
+    sim.set_adopting(true);
+    sim.finish(job);
+    sim.write(&["data/key"], "new");
+    assert!(sim.ok(sim.router().history_start(&key("data/key"), sim.deadline())) < before);
+}
+
+#[test]
+fn standby_reports_damage_that_would_fail_its_promotion() {
+    with_stack(|| {
+        let mut sim = primary(None);
+        sim.sql("CREATE TABLE t AS SELECT 1");
+        let pair = &mut Pair::following(sim, None, Duration::ZERO);
+        let mut files = pair.primary.storage.files();
+        let is_in_full_backup = |path: &String| is_data(path) && !path.starts_with("changes/");
+        files.iter_mut().filter(|(path, _)| is_in_full_backup(path)).for_each(|(_, content)| content.truncate(9));
+        pair.primary.storage.set_files(files);
+        pair.wait_until(|pair| pair.status().contains("is truncated"));
+        pair.primary.full_backup();
+        pair.catch_up();
+        pair.standby.promote(FORCE);
+        assert_eq!(pair.standby.sql("TABLE t"), ["1"]);
+    });
 }
 
 #[test]

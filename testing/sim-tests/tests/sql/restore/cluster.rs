@@ -170,7 +170,8 @@ fn tables_that_are_restored_together_keep_the_foreign_keys_between_them() {
             "CREATE TYPE size AS ENUM ('s', 'l'); CREATE TABLE outside (k int PRIMARY KEY);
              CREATE TABLE a (k size PRIMARY KEY, b int, o int REFERENCES outside);
              CREATE TABLE b (k serial PRIMARY KEY, a size REFERENCES a ON DELETE CASCADE);
-             ALTER TABLE a ADD FOREIGN KEY (b) REFERENCES b; INSERT INTO a VALUES ('s'); INSERT INTO b (a) VALUES ('s')",
+             ALTER TABLE a ADD FOREIGN KEY (b) REFERENCES b;
+             INSERT INTO a VALUES ('s'); INSERT INTO b (a) VALUES ('s')",
         );
         sim.full_backup();
         sim.assert_rejects(tables(&[("a", "x"), ("b", "x")]), "relation flotilla.public.x already exists");
