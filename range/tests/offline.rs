@@ -158,7 +158,7 @@ fn state_only_increases_and_each_operation_needs_its_phase() {
         exec(&mut world, command);
     }
     assert_invalid(&mut world, load(&["a", "z", "k"]), "ascending");
-    assert_invalid(&mut world, set_phase(JOB + 1, Loading), "offline for restore job 7");
+    assert_invalid(&mut world, set_phase(JOB + 1, Loading), "offline for job 7");
     assert_invalid(&mut world, restore(RestoreOp::Clear(SPAN)), "'loading'");
     exec(&mut world, set_phase(JOB, Clearing));
     assert_invalid(&mut world, load(&["k"]), "'clearing'");

@@ -262,6 +262,19 @@ mod tests {
         }
     }
 
+    #[test]
+    fn azure_token_goes_only_to_the_endpoint_of_the_node() {
+        use AzureConfigKey::{AccessKey, Endpoint, SasKey, Token};
+        let is_allowed = |settings: &[(AzureConfigKey, &str)]| {
+            let builder =
+                settings.iter().fold(MicrosoftAzureBuilder::new(), |it, (key, value)| it.with_config(*key, *value));
+            check_azure_endpoint(&builder, "https://blobs").is_ok()
+        };
+        assert!(is_allowed(&[(AccessKey, "key")]) && is_allowed(&[(SasKey, "sig"), (Endpoint, "https://blobs/")]));
+        assert!(!is_allowed(&[]) && !is_allowed(&[(SasKey, "sig"), (Endpoint, "https://other")]));
+        assert!(!is_allowed(&[(AccessKey, "key"), (Token, "token")]));
+    }
+
     fn builder(server: FailingServer) -> AmazonS3Builder {
         let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
         AmazonS3Builder::new().with_bucket_name("b").with_retry(retry).with_http_connector(Checked(server))

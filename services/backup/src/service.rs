@@ -242,6 +242,9 @@ impl Backups {
     /// # Errors
     /// Returns `Rejected` if there is no continuous backup, or a restore is running.
     pub async fn demote(&self, deadline: Duration) -> Result<Job> {
+        if standby::read(&self.env.router, deadline).await?.is_some_and(|it| it.state != StandbyState::Promoted) {
+            return Err(SystemError::Rejected("this cluster is a standby: demote its primary".to_owned()));
+        }
         let is_continuous =
             self.schedules(deadline).await?.values().any(|it| it.log_end.is_some() && it.last_backup.is_some());
         let job = &NewJob::new(DEMOTE, "reject writes for a switch to the standby", &())?;

@@ -22,6 +22,7 @@ def create_data(cluster):
         sql.execute("INSERT INTO accounts SELECT n, 100 FROM generate_series(1, 100) AS n")
         sql.execute("CREATE INDEX CONCURRENTLY accounts_by_balance ON accounts (balance)")
     cluster.cli("backup", "schedule", "set", "nightly", f"file://{cluster.stores}/backups", "--every", "1d", "--retain", "7d")
+    cluster.cli("backup", "schedule", "set", "dr", f"file://{cluster.stores}/changes", "--continuous", "--retain", "7d")
     cluster.settle()
 
 
@@ -120,7 +121,7 @@ def other_pages(cluster, new_tab):
     expected = {
         "hot": ["/sql/"],
         "tables": [re.compile(r"flotilla\.public\.accounts.*healthy.*KiB"), "eu, us", "application keys"],
-        "backups": ["nightly", "up to date", "succeeded"],
+        "backups": ["nightly", "up to date", "succeeded", "not continuous", re.compile(r"/changes.*\d s")],
         "placement": [*DATACENTERS, "unevenly spread"],
         "jobs": ["accounts_by_balance", "succeeded"],
         "events?subject=schema": ["schema.created", "alice"],

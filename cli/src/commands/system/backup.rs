@@ -94,7 +94,9 @@ pub(crate) async fn standby(
             };
             let mut object = json::standby(&standby);
             if standby.state() != v1::standby::State::Promoted {
-                object["status"] = client.job(standby.job_id).await?.status.into();
+                let job = client.job(standby.job_id).await?;
+                let pause = if job.state() == JobState::Paused { "paused: " } else { "" };
+                object["status"] = format!("{pause}{}", job.status).into();
             }
             show(output, &STANDBY_FIELDS, &object).map(|()| Outcome::Done)
         }
@@ -108,7 +110,7 @@ pub(crate) async fn standby(
             let (job, at) = (client.job(standby.job_id).await?, standby.promotion.map(Into::into));
             let outcome = report_job(client, &job, at, false, output).await?;
             if outcome == Outcome::Done {
-                print_stderr("this cluster has no backups yet: run `flotilla backup schedule set` with a new URL");
+                print_stderr("back this cluster up to a new URL: see `flotilla backup schedule set`");
             }
             Ok(outcome)
         }

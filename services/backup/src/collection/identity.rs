@@ -31,6 +31,12 @@ impl Collection {
         Ok(())
     }
 
+    /// Fails if the URL holds no collection. Writes succeed while a directory is not mounted, but their files are gone
+    /// once it is mounted again, so call this after them.
+    pub(crate) async fn check_mounted(&self) -> Result<()> {
+        self.is_replaced().await.map(drop)
+    }
+
     /// Returns whether the URL now holds another collection. Fails if it holds none, as when it is not mounted.
     pub(crate) async fn is_replaced(&self) -> Result<bool> {
         let mut current = self.clone();

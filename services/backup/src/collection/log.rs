@@ -269,12 +269,14 @@ impl Collection {
 impl Collection {
     /// Writes an empty index file, with which other nodes can check that they have the same storage and key.
     pub(crate) async fn write_log_probe(&self, id: SegmentId, name: RequestId) -> Result<FileRef> {
-        self.write(Folder::Segment(id).path(name, "index"), to_json(&IndexFile { previous: None, entries: Vec::new() }))
-            .await
+        let empty = to_json(&IndexFile { previous: None, entries: Vec::new() });
+        let probe = self.write(Folder::Segment(id).path(name, "index"), empty).await?;
+        self.check_mounted().await.map(|()| probe)
     }
 
     pub(crate) async fn commit_segment(&self, segment: &Segment) -> Result<()> {
-        self.write(segment.id.to_string(), to_json(segment)).await.map(drop)
+        self.write(segment.id.to_string(), to_json(segment)).await?;
+        self.check_mounted().await
     }
 
     /// Deletes the segments that were merged and are old enough at `now`, but at least `age_min`.

@@ -58,6 +58,8 @@ pub(super) struct Capturer<'a> {
     /// The task of the current part, and the spans that are left for it.
     work: Work,
     remaining: BTreeMap<NodeId, Spans>,
+    /// Whether a node has failed in the last attempt.
+    has_failed: bool,
 }
 
 impl<'a> Capturer<'a> {
@@ -72,6 +74,7 @@ impl<'a> Capturer<'a> {
             failures,
             work: Work::Verify,
             remaining,
+            has_failed: false,
         }
     }
 
@@ -82,6 +85,7 @@ impl<'a> Capturer<'a> {
         let interval = env.reload_settings().await?.backup_segment_interval;
         env.router.clock().sleep(start.timestamp().plus(interval + PASSIVE_LAG).since(env.now())).await;
         // This also fails while the storage is unreachable, before any node has given away its changes.
+        collection.check_mounted().await?;
         access::check_log_lineage(env, collection).await?;
         if env.mono() >= self.assigned_until {
             let mut spans = Vec::new();
@@ -116,6 +120,11 @@ impl<'a> Capturer<'a> {
     /// Lets the nodes write the remaining spans of `part`. After an error, the next call continues with those left.
     pub(super) async fn complete(&mut self, part: &mut Part) -> Result<()> {
         let (env, job, collection) = (self.env, self.context.job().id, self.collection);
+        // The probe itself may be what a node did not find.
+        if let (true, Work::Capture(work)) = (self.has_failed, &mut self.work) {
+            collection.check_mounted().await?;
+            work.probe = collection.write_log_probe(part.id, env.router.request_id()?).await?;
+        }
         let dispatcher = Dispatcher { env, job, collection, work: &self.work, files: &[] };
         let capture = |(node, spans): (NodeId, Spans)| async move {
             let result = env.router.before(env.mono() + TASK_TIMEOUT, dispatcher.capture(node, spans.clone())).await;
@@ -144,7 +153,7 @@ impl<'a> Capturer<'a> {
                 }
             }
         }
-        part.missed = missed.into();
+        (part.missed, self.has_failed) = (missed.into(), failure.is_some());
         if left.is_empty() {
             return Ok(());
         }

@@ -72,6 +72,8 @@ impl Maintainer<'_> {
     /// standby may have read the files while they were intact.
     async fn report(&mut self, end: Timestamp, problem: &str) -> Result<()> {
         let (env, url) = (self.env, self.collection.url());
+        // A backup would otherwise claim an empty mount point.
+        self.collection.check_mounted().await?;
         schedule::start_next_backup(env, self.schedule).await?;
         let message = format!("the continuous backup in {url} is damaged, and a full backup follows: {problem}");
         let (events, event) = (self.context.events(), &Event::new("backup.damaged", message));

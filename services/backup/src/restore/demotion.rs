@@ -15,6 +15,7 @@ use crate::environment::Environment;
 use crate::{BackupId, Result, schedule};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const WAITING: &str = "waiting for the continuous backup: see its job in `flotilla jobs ls`";
 
 pub(crate) struct DemotionJob(pub(crate) Arc<Environment>);
 
@@ -40,7 +41,7 @@ impl DemotionJob {
                 .await?;
             self.ranges(context).make_read_only().await?;
             let at = choose_end(env).await?;
-            context.update(update.clone().checkpoint(&at)?.progress(0.5, "waiting for the continuous backup")).await?;
+            context.update(update.clone().checkpoint(&at)?.progress(0.5, WAITING)).await?;
             at
         };
         while self.oldest_log_end().await?.is_none_or(|end| end < at.timestamp()) {
@@ -54,6 +55,7 @@ impl DemotionJob {
 
     async fn undo(&self, context: &JobContext) -> Result<()> {
         // For as long as the newest segment says that the cluster is demoted, a standby takes it to have all writes.
+        let mut outcome = "the cluster accepts writes again".to_owned();
         if context.stored_checkpoint::<BackupId>().await?.is_some() {
             let cancelled = self.0.now();
             let status = "waiting for the continuous backup to tell standbys that the demotion is undone";
@@ -61,9 +63,12 @@ impl DemotionJob {
             while self.oldest_log_end().await?.is_some_and(|end| end <= cancelled) {
                 self.0.router.clock().sleep(POLL_INTERVAL).await;
             }
+            if self.oldest_log_end().await?.is_none() {
+                outcome += ", but no backup tells its standbys so: promoting one would lose the writes from now on";
+            }
         }
         self.ranges(context).make_writable().await?;
-        context.update(JobUpdate::default().progress(0.0, "the cluster accepts writes again")).await
+        context.update(JobUpdate::default().progress(0.0, outcome)).await
     }
 }
 

@@ -54,5 +54,8 @@ pub(super) async fn run(
     for version in versions {
         writer.push(version).await?;
     }
-    Ok(Captured { files: writer.finish().await?, ..captured })
+    let files = writer.finish().await?;
+    // The files are lost if the directory was not mounted.
+    collection.check_index_file(&work.probe).await?;
+    Ok(Captured { files, ..captured })
 }

@@ -76,6 +76,8 @@ impl Exporter<'_> {
         }
         prepare(self.work.layer, &mut versions)?;
         let data = self.collection.write_data(self.work.folder(), env.router.request_id()?, &versions).await?;
+        // The file is lost if the directory was not mounted.
+        self.collection.check_index_file(&self.work.probe).await?;
         let completed = KeySpan::new(first_key, cursor.position().min(&span.end).detached()).ok();
         Ok(IndexEntry { layer: self.work.layer, completed, data })
     }

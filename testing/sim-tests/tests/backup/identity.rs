@@ -57,15 +57,26 @@ fn one_of_two_clusters_that_race_for_an_empty_url_gets_it() {
 
 #[test]
 fn backup_does_not_commit_if_another_cluster_has_taken_the_url() {
+    lose_url_while_writing(".data", "is missing");
+    lose_url_while_writing(".index", "that the job began with");
+}
+
+/// Replaces the backups while a job writes the second file whose name ends with `suffix`.
+fn lose_url_while_writing(suffix: &'static str, error: &str) {
     let sim = &mut BackupCluster::new(1);
     sim.fill(5, 0);
-    sim.storage.inject_after(Operation::Put, 0, Fault::Block);
+    let mut count = 0;
+    sim.storage.inject(move |operation, path| {
+        let is_counted = operation == Operation::Put && path.ends_with(suffix);
+        count += usize::from(is_counted);
+        (is_counted && count == 2).then_some(Fault::Block)
+    });
     let started = sim.start_backup(false);
     sim.wait_until(|sim| sim.storage.blocked() > 0);
     let foreign = foreign_files();
     sim.storage.set_files(foreign.clone());
     sim.storage.heal();
-    assert_contains(sim.failure(started), "that the job began with");
+    assert_contains(sim.failure(started), error);
     let mut files = sim.storage.files();
     files.retain(|path, _| foreign.contains_key(path) || !path.starts_with("data/"));
     assert_eq!(files, foreign);

@@ -383,3 +383,24 @@ fn job_that_restarts_with_replaced_backups_fails_and_is_started_again() {
     sim.wait_until(|sim| sim.log_job().id != job);
     sim.await_log();
 }
+
+#[test]
+fn log_continues_after_its_directory_was_not_mounted() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let (job, backup) = (sim.log_job().id, schedule(sim).last_backup);
+    // The outages begin at different points of a segment.
+    for round in 0..12 {
+        sim.fill(10, 2 * round);
+        sim.advance(SECOND * 3 + SECOND * round as u32 / 11);
+        let files = sim.storage.files();
+        sim.storage.set_files(Default::default());
+        sim.fill(5, 2 * round + 1);
+        sim.advance(5 * SECOND);
+        sim.storage.set_files(files);
+        sim.await_log();
+    }
+    assert_eq!((sim.log_job().id, schedule(sim).last_backup), (job, backup));
+    sim.verify(None);
+    assert_eq!(sim.restored(None), sim.content(DATA));
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_backup::{PromoteOptions, RestoreTarget, StandbyState};
 use flotilla_coordination::{Action, NewTask, WriteConditions};
 use flotilla_kv::{KvError, TxnConfig, TxnOptions};
-use flotilla_sim::with_stack;
+use flotilla_sim::{Cluster, with_stack};
 use flotilla_sql_lite::SqlState;
 use flotilla_system::jobs::{Control, JobState};
 use flotilla_types::SafetyRule;
@@ -343,4 +343,16 @@ fn etcd_keyspace_that_comes_and_goes_on_the_primary_is_usable_after_a_promotion(
     pair.standby.promote(FORCE);
     pair.standby.etcd_put("/new", "value", 0);
     assert_eq!(pair.standby.etcd_keys(MAIN), ["/new"]);
+}
+
+#[test]
+fn promotion_reports_the_regions_that_the_standby_lacks() {
+    with_stack(|| {
+        let cluster = Cluster::over_regions_without_driver(9, 9);
+        let pair = &mut Pair::following(BackupCluster::on(cluster, 9, MemoryStorage::default()), None, Duration::ZERO);
+        pair.primary.sql("CREATE DATABASE geo WITH regions = 'eu'");
+        pair.catch_up();
+        pair.standby.promote(FORCE);
+        assert_contains(pair.status(), "cannot place database geo");
+    });
 }
