@@ -57,19 +57,18 @@ fn one_of_two_clusters_that_race_for_an_empty_url_gets_it() {
 
 #[test]
 fn backup_does_not_commit_if_another_cluster_has_taken_the_url() {
-    lose_url_while_writing(".data", "is missing");
-    lose_url_while_writing(".index", "that the job began with");
+    lose_url_at(Operation::Put, ".data", "is missing");
+    lose_url_at(Operation::Get, "COLLECTION", "that the job began with");
 }
 
-/// Replaces the backups while a job writes the second file whose name ends with `suffix`.
-fn lose_url_while_writing(suffix: &'static str, error: &str) {
+/// Replaces the backups during a request of a job that has begun to write data.
+fn lose_url_at(blocked: Operation, suffix: &'static str, error: &str) {
     let sim = &mut BackupCluster::new(1);
     sim.fill(5, 0);
-    let mut count = 0;
+    let mut has_data = false;
     sim.storage.inject(move |operation, path| {
-        let is_counted = operation == Operation::Put && path.ends_with(suffix);
-        count += usize::from(is_counted);
-        (is_counted && count == 2).then_some(Fault::Block)
+        has_data |= path.ends_with(".data");
+        (has_data && operation == blocked && path.ends_with(suffix)).then_some(Fault::Block)
     });
     let started = sim.start_backup(false);
     sim.wait_until(|sim| sim.storage.blocked() > 0);
