@@ -90,7 +90,13 @@ impl Follower<'_> {
                 check_metadata(env, Step { after: None, ..next }.view(env, collection).await?, work).await?;
                 *next_check = env.mono() + CHECK_INTERVAL;
             }
-            self.begin(collection, &standby, Checkpoint { step: Some(next), ..checkpoint }).await?;
+            match self.begin(collection, &standby, Checkpoint { step: Some(next), ..checkpoint }).await {
+                Err(SystemError::Rejected(problem)) if !next.is_last => {
+                    let advice = format!("To promote without these changes, use --as-of {}", format_time(step.at));
+                    return Err(SystemError::Rejected(format!("{problem}. {advice}")));
+                }
+                result => result?,
+            }
         } else {
             env.router.clock().sleep(POLL_INTERVAL).await;
         }

@@ -404,3 +404,21 @@ fn log_continues_after_its_directory_was_not_mounted() {
     sim.verify(None);
     assert_eq!(sim.restored(None), sim.content(DATA));
 }
+
+#[test]
+fn retention_keeps_the_files_of_a_log_that_lags_by_more_than_its_period() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let is_commit = |operation, path: &str| operation == Operation::Put && path.starts_with("segments/");
+    sim.storage.inject(move |operation, path| is_commit(operation, path).then_some(Fault::LoseRequest));
+    let stalled = sim.paths("changes/0/");
+    sim.fill(5, 0);
+    sim.advance(6 * SECOND);
+    let waiting: Vec<_> = sim.paths("changes/0/").into_iter().filter(|path| Some(path) > stalled.last()).collect();
+    sim.advance(15 * SECOND);
+    sim.schedule_log(10 * SECOND, 10 * SECOND).unwrap();
+    sim.wait_until(|sim| sim.paths("segments/").is_empty());
+    sim.advance(SECOND);
+    let files = sim.storage.files();
+    assert!(!waiting.is_empty() && waiting.iter().all(|path| files.contains_key(path)));
+}

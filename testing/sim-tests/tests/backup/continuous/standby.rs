@@ -273,6 +273,7 @@ fn standby_stops_at_damage_and_at_a_gap_and_can_still_be_promoted() {
     pair.primary.storage.set_files(files.clone());
     pair.standby.advance(10 * SECOND);
     assert_contains(pair.status(), "is truncated");
+    assert_contains(pair.status(), "use --as-of");
 
     let newest = files.keys().rfind(|path| path.starts_with("segments/") && path.ends_with("_0")).unwrap().clone();
     files.retain(|path, _| !path.starts_with("segments/") || known.contains(path) || *path == newest);
