@@ -1,7 +1,7 @@
 //! The *log* of a collection: the changes that a continuous backup has written (docs/design/backup.md, "The log").
 //!
-//! A *segment* has all versions of an interval of time, and exists once its manifest does. That is true of it whoever
-//! wrote it, so segments may overlap, and a former owner of the job can do no harm. Consecutive segments are merged
+//! A *segment* has all versions of an interval of time. Writing its manifest commits it. Its content does not depend on
+//! the writer, so segments may overlap, and a former owner of the job needs no fencing. Consecutive segments are merged
 //! into one of the next *level*, and deleted some time later.
 //!
 //! A restore needs a backup, and segments without a gap from its end to the restore time.
