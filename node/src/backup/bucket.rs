@@ -102,8 +102,10 @@ fn build_client(BucketLocation { bucket, endpoint, service, .. }: BucketLocation
             let mut builder = MicrosoftAzureBuilder::from_env().with_account(account).with_container_name(bucket);
             if let Some(endpoint) = endpoint {
                 check_azure_endpoint(&builder, &endpoint)?;
-                builder = builder.with_allow_http(endpoint.starts_with("http:")).with_endpoint(endpoint);
+                builder = builder.with_endpoint(endpoint);
             }
+            let is_http = builder.get_config_value(&AzureConfigKey::Endpoint).is_some_and(|it| it.starts_with("http:"));
+            let builder = builder.with_allow_http(is_http);
             return Ok(Client::Azure(builder.with_http_connector(connector).with_retry(retry).build()?));
         }
     };
@@ -129,7 +131,9 @@ fn build_client(BucketLocation { bucket, endpoint, service, .. }: BucketLocation
 /// Fails if the endpoint of a URL would receive a token, which it could use itself. An account key only signs requests.
 fn check_azure_endpoint(builder: &MicrosoftAzureBuilder, endpoint: &str) -> Result<(), Failure> {
     let configured = |key| builder.get_config_value(&key);
-    let signs = configured(AzureConfigKey::AccessKey).is_some() && configured(AzureConfigKey::Token).is_none();
+    let signs = configured(AzureConfigKey::AccessKey).is_some()
+        && configured(AzureConfigKey::Token).is_none()
+        && configured(AzureConfigKey::CredentialType).is_none_or(|kind| ["auto", "access_key"].contains(&&*kind));
     let is_trusted = configured(AzureConfigKey::Endpoint).is_some_and(|it| it.trim_end_matches('/') == endpoint);
     if signs || is_trusted {
         return Ok(());
@@ -273,6 +277,7 @@ mod tests {
         assert!(is_allowed(&[(AccessKey, "key")]) && is_allowed(&[(SasKey, "sig"), (Endpoint, "https://blobs/")]));
         assert!(!is_allowed(&[]) && !is_allowed(&[(SasKey, "sig"), (Endpoint, "https://other")]));
         assert!(!is_allowed(&[(AccessKey, "key"), (Token, "token")]));
+        assert!(!is_allowed(&[(AccessKey, "key"), (AzureConfigKey::CredentialType, "managed_identity")]));
     }
 
     fn builder(server: FailingServer) -> AmazonS3Builder {

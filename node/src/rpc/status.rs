@@ -61,7 +61,7 @@ pub(crate) fn system_status(error: &SystemError) -> Status {
         SystemError::RoleExists(_) => Reason::RoleExists,
         SystemError::RoleInUse { .. } | SystemError::DropsCurrentUser => Reason::WrongState,
         SystemError::PermissionDenied(_) => Reason::PermissionDenied,
-        SystemError::Rejected(_) => Reason::WrongState,
+        SystemError::Rejected(_) | SystemError::DamagedFile(_) => Reason::WrongState,
         SystemError::StorageUnavailable(_) => Reason::StorageUnavailable,
         SystemError::Corrupt { .. } | SystemError::JobInterrupted => return internal(&error.to_string()),
     };

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::collection::format_time;
 use crate::environment::Environment;
 use crate::payload::{DEMOTE, Payload, RestoreWork, resume_in};
+use crate::restore::Demotion;
 use crate::{BackupId, Result, access};
 
 /// The stages of a standby, in their order.
@@ -190,7 +191,8 @@ async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options:
 /// Returns the time after which the cluster has no writes, if it is demoted.
 pub(crate) async fn demoted_at(env: &Environment, jobs: &Jobs) -> Result<Option<BackupId>> {
     let jobs = jobs.unfinished(env.deadline()).await?;
-    jobs.iter()
-        .find(|job| job.kind == DEMOTE && job.state != JobState::Cancelling)
-        .map_or(Ok(None), |job| job.checkpoint())
+    let Some(job) = jobs.iter().find(|job| job.kind == DEMOTE && job.state != JobState::Cancelling) else {
+        return Ok(None);
+    };
+    Ok(job.checkpoint::<Demotion>()?.map(|demotion| demotion.at))
 }

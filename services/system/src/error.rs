@@ -51,6 +51,9 @@ pub enum SystemError {
     /// A storage outside the cluster, such as the bucket of a backup, cannot be reached. The caller may retry.
     #[error("{0}")]
     StorageUnavailable(String),
+    /// A file outside the cluster, such as one of a backup, is missing or does not have the expected content.
+    #[error("{0}")]
+    DamagedFile(String),
     /// A stored record cannot be decoded. An operator must intervene.
     #[error("the system record {key} is corrupt, or was written by an incompatible version: {message}")]
     Corrupt {

@@ -37,6 +37,13 @@ pub(crate) async fn open_for_reading(env: &Environment, location: &BackupLocatio
     Ok(collection)
 }
 
+/// Like [`open_for_reading`], but does not depend on the other nodes.
+pub(crate) async fn open_on_this_node(env: &Environment, location: &BackupLocation) -> Result<Collection> {
+    let mut collection = connect(env, location).await?;
+    collection.identify().await?;
+    Ok(collection)
+}
+
 /// Opens `location` for a backup of this cluster. If the URL holds no collection, this creates one, unless the backup
 /// `is_incremental`.
 pub(crate) async fn open_for_writing(
@@ -61,8 +68,7 @@ pub(crate) async fn open_for_writing(
 
 /// Opens `location` for a job that works on the collection `id`.
 pub(crate) async fn reopen(env: &Environment, location: &BackupLocation, id: &str) -> Result<Collection> {
-    let mut collection = connect(env, location).await?;
-    collection.identify().await?;
+    let collection = open_on_this_node(env, location).await?;
     if collection.id().is_ok_and(|found| found == id) {
         return Ok(collection);
     }

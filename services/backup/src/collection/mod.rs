@@ -169,7 +169,7 @@ impl Collection {
             _ if damage.is_foreign() => "check --key-file, and remove any files that were copied from other backups",
             _ => "replace it with an intact copy, or use another backup",
         };
-        SystemError::Rejected(format!("the backup file {path} in {} {damage}; {advice}", self.url()))
+        SystemError::DamagedFile(format!("the backup file {path} in {} {damage}; {advice}", self.url()))
     }
 
     async fn read(&self, path: &str) -> Result<Bytes> {

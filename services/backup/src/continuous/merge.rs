@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_system::events::Event;
 use flotilla_system::jobs::JobContext;
-use flotilla_system::{records, slots};
+use flotilla_system::{SystemError, records, slots};
 use flotilla_types::{KeySpan, SafetyRule, Timestamp};
 use futures::TryStreamExt;
 
@@ -51,7 +51,7 @@ impl Maintainer<'_> {
         };
         let id = SegmentId { start: ids[0].start, end: ids[count - 1].end, level: ids[0].level + 1 };
         match (Merger { env, collection, id, bytes: MERGE_BYTES * workers.count() }).run(ids).await {
-            Err(error) if !error.is_transient() => {
+            Err(error @ SystemError::DamagedFile(_)) => {
                 if id.end.timestamp() > self.needed_from().await? {
                     self.report(id.end.timestamp(), &error.to_string()).await?;
                 }

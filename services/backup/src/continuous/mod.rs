@@ -190,13 +190,15 @@ impl LogWriter<'_> {
 
     async fn reopen(&self, id: &str) -> Result<Collection> {
         let (env, name) = (self.env, schedule::slot_name(self.context.job().id));
+        let reopened = access::reopen(env, &self.location, id).await;
         // An empty URL may only lack its mount, so the job keeps trying there.
-        if access::open_for_reading(env, &self.location).await?.id().is_ok_and(|found| found != id)
+        if reopened.is_err()
+            && access::open_for_reading(env, &self.location).await?.id().is_ok_and(|found| found != id)
             && let Some(slot) = slots::get(&env.router, &name, env.deadline()).await?
         {
             slots::lose(&env.router, self.context.events(), &slot, REPLACED, env.deadline()).await?;
         }
-        access::reopen(env, &self.location, id).await
+        reopened
     }
 
     async fn protect(&self, reader: &Reader) -> Result<()> {

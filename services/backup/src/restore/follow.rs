@@ -17,7 +17,7 @@ use flotilla_types::{ClusterVersion, SafetyRule, Timestamp};
 use futures::TryStreamExt;
 
 use super::checkpoint::{Checkpoint, Stage, Step};
-use super::stages::{Restore, check_metadata, partitions_of, wait_for_clock};
+use super::stages::{Restore, partitions_of, wait_for_clock};
 use crate::collection::{Collection, format_time};
 use crate::environment::Environment;
 use crate::payload::RestoreWork;
@@ -86,21 +86,50 @@ impl Follower<'_> {
                 .run()
                 .await?;
         } else if let Some(next) = self.next_step(collection, &standby, step).await? {
-            if standby.promotion.is_none() && env.mono() >= *next_check {
-                check_metadata(env, Step { after: None, ..next }.view(env, collection).await?, work).await?;
+            // The time of a promotion can be chosen again only until its last step begins.
+            if next.is_last || (standby.promotion.is_none() && env.mono() >= *next_check) {
+                self.check_promotion(collection, &checkpoint, next).await?;
                 *next_check = env.mono() + CHECK_INTERVAL;
             }
-            match self.begin(collection, &standby, Checkpoint { step: Some(next), ..checkpoint }).await {
-                Err(SystemError::Rejected(problem)) if !next.is_last => {
-                    let advice = format!("To promote without these changes, use --as-of {}", format_time(step.at));
-                    return Err(SystemError::Rejected(format!("{problem}. {advice}")));
-                }
-                result => result?,
-            }
+            self.begin_up_to_damage(collection, &standby, checkpoint, next).await?;
         } else {
             env.router.clock().sleep(POLL_INTERVAL).await;
         }
         Ok(None)
+    }
+
+    /// Fails if a promotion at the end of `step` could not read its files.
+    async fn check_promotion(&self, collection: &Collection, checkpoint: &Checkpoint, step: Step) -> Result<()> {
+        let Self { env, context, work, .. } = *self;
+        let last = Step { after: None, is_last: true, ..step };
+        let (view, checkpoint) =
+            (last.view(env, collection).await?, Checkpoint { step: Some(last), ..checkpoint.clone() });
+        let files = Restore::prepare(env, context, view, work, Some(checkpoint)).await?.into_files();
+        let _worker = env.workers.take(context, 1).await?;
+        for file in &files {
+            collection.versions(file).await?;
+        }
+        Ok(())
+    }
+
+    /// Begins the step `next`, or a shorter one if its files are damaged. The standby thus stops just before damage.
+    async fn begin_up_to_damage(
+        &self,
+        collection: &Collection,
+        standby: &Standby,
+        checkpoint: Checkpoint,
+        mut next: Step,
+    ) -> Result<()> {
+        loop {
+            let begun = self.begin(collection, standby, Checkpoint { step: Some(next), ..checkpoint.clone() }).await;
+            let (Err(SystemError::DamagedFile(problem)), Some(start)) = (&begun, next.after) else { return begun };
+            let (log, halfway) = (collection.log().await?, start.plus(next.at.since(start) / 2));
+            let mut ends = [halfway, next.at.prev()].into_iter().filter_map(|limit| log.last_end(limit));
+            next.at = ends.find(|end| start < *end && *end < next.at).ok_or_else(|| {
+                let advice = format!("To promote without these changes, use --as-of {}", format_time(start));
+                SystemError::DamagedFile(format!("{problem}. {advice}"))
+            })?;
+        }
     }
 
     async fn next_step(&self, collection: &Collection, standby: &Standby, last: Step) -> Result<Option<Step>> {

@@ -13,7 +13,7 @@ use futures::TryStreamExt;
 use super::checkpoint::{Checkpoint, Stage, Step};
 use super::partitions;
 use super::plan::Plan;
-use crate::collection::{BackupView, MERGE_BYTES, format_time};
+use crate::collection::{BackupView, DataFile, MERGE_BYTES, format_time};
 use crate::environment::Environment;
 use crate::etcd::{self, Keyspaces, RestoredKeyspace};
 use crate::payload::RestoreWork;
@@ -87,12 +87,6 @@ async fn read_sql(env: &Environment, view: &mut BackupView, work: &RestoreWork) 
     let own_as_of = (work.target != RestoreTarget::Cluster && view.cluster == env.cluster).then_some(view.at);
     let (catalog, without_localities) = (view.rows(layout.descriptors).await?, work.without_localities);
     Ok(Some(SqlSource { catalog, scope, own_as_of, without_localities }))
-}
-
-/// Fails if a promotion could not read the records that it interprets from `view`.
-pub(super) async fn check_metadata(env: &Environment, mut view: BackupView, work: &RestoreWork) -> Result<()> {
-    let metadata = Metadata::read(env, &mut view, work).await?;
-    etcd::find_restored(&view, &work.target, &metadata.incomplete_spans).await.map(drop)
 }
 
 pub(super) fn partitions_of(env: &Environment, view: &BackupView, concurrency: usize) -> Vec<KeySpan> {
@@ -170,6 +164,11 @@ impl<'a> Restore<'a> {
             checkpoint.notes = notes;
         }
         Ok(Self { env, context, work, view, metadata, keyspaces, plan, concurrency, checkpoint })
+    }
+
+    /// Returns the data files that the stages read.
+    pub(super) fn into_files(self) -> Vec<DataFile> {
+        self.view.files
     }
 
     /// Runs the remaining stages, each of which ends by storing the next. Returns the last checkpoint, which for a

@@ -360,6 +360,20 @@ fn lost_file_is_reported_and_followed_by_a_full_backup() {
 }
 
 #[test]
+fn merge_that_the_storage_denies_is_repeated_and_starts_no_backup() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let (backup, merged) = (schedule(sim).last_backup, sim.paths("changes/1/").pop());
+    sim.storage.inject(|operation, path| {
+        (operation == Operation::Put && path.starts_with("changes/1/")).then_some(Fault::Deny)
+    });
+    sim.wait_until(|sim| sim.fill(1, 0) > Timestamp::ZERO && sim.log_job().progress.status.contains("retrying"));
+    sim.storage.heal();
+    sim.wait_until(|sim| sim.paths("changes/1/").pop() > merged);
+    assert_eq!(schedule(sim).last_backup, backup);
+}
+
+#[test]
 fn removed_schedule_ends_its_paused_job() {
     let sim = &mut primary(None);
     sim.start_log();

@@ -18,6 +18,7 @@ use crate::backup::etcd::MAIN;
 use crate::backup::harness::{
     BackupCluster, DATA, GATEWAY, HOUR, RUNNER, SECOND, SHORT_GC_TTL, assert_contains, bytes, copy_to, key, name,
 };
+use crate::backup::schedules::delete;
 use crate::backup::storage::{Fault, MemoryStorage, Operation, is_data};
 use crate::coordination::harness::puts;
 
@@ -110,6 +111,87 @@ fn cancelled_demotion_lets_the_primary_write_again() {
     pair.primary.finish(job);
     pair.primary.write(&["key"], "value");
     assert_contains(pair.standby.request_promotion(PLANNED).unwrap_err(), "may still accept writes");
+}
+
+#[test]
+fn demotion_waits_for_the_files_of_a_new_log_job() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let log = sim.log_job().id;
+    sim.storage.inject(|operation, _| (operation == Operation::Put).then_some(Fault::LoseRequest));
+    sim.write(&["data/key"], "last");
+    let job = sim.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id;
+    sim.wait_until(|sim| sim.job(job).progress.status.contains("waiting for the continuous backup"));
+    sim.storage.heal();
+    sim.storage.inject(|operation, path| {
+        (operation == Operation::Put && path.starts_with("segments/")).then_some(Fault::LoseRequest)
+    });
+    sim.control(log, Control::Cancel).unwrap();
+    sim.wait_until(|sim| sim.log_job().id != log);
+    sim.advance(20 * SECOND);
+    assert_contains(sim.job(job).progress.status, "waiting for the continuous backup");
+    sim.storage.heal();
+    assert_eq!(sim.demote(), job);
+    assert_eq!(sim.restored(None), sim.content(DATA));
+}
+
+#[test]
+fn cancelled_demotion_waits_for_a_segment_of_a_new_log_job() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let (job, log) = (sim.demote(), sim.log_job().id);
+    sim.storage.inject(|operation, path| {
+        (operation == Operation::Put && path.starts_with("segments/")).then_some(Fault::LoseRequest)
+    });
+    sim.control(job, Control::Cancel).unwrap();
+    sim.advance(2 * SECOND);
+    sim.control(log, Control::Cancel).unwrap();
+    sim.wait_until(|sim| sim.log_job().id != log);
+    sim.advance(20 * SECOND);
+    assert_contains(sim.job(job).progress.status, "waiting for the continuous backup to tell");
+    delete(sim);
+    sim.finish(job);
+    assert_contains(sim.job(job).progress.status, "promoting one would lose the writes");
+}
+
+#[test]
+fn promotion_that_meets_a_damaged_full_backup_can_be_repeated() {
+    with_stack(|| {
+        let mut sim = primary(None);
+        sim.sql("CREATE TABLE t AS SELECT 1");
+        let pair = &mut Pair::following(sim, None, Duration::ZERO);
+        let mut files = pair.primary.storage.files();
+        let is_in_full_backup = |path: &String| is_data(path) && !path.starts_with("changes/");
+        files.iter_mut().filter(|(path, _)| is_in_full_backup(path)).for_each(|(_, content)| content.truncate(9));
+        pair.primary.storage.set_files(files);
+        pair.standby.request_promotion(FORCE).unwrap();
+        pair.wait_until(|pair| pair.status().contains("is truncated"));
+        pair.primary.full_backup();
+        pair.primary.await_log();
+        pair.standby.promote(FORCE);
+        assert_eq!(pair.standby.sql("TABLE t"), ["1"]);
+    });
+}
+
+#[test]
+fn delayed_standby_applies_all_changes_before_damage() {
+    let pair = &mut Pair::following(primary(None), None, HOUR);
+    for round in 0..4 {
+        pair.primary.fill(10, round);
+        pair.primary.await_log();
+    }
+    let (content, known) = (pair.primary.content(DATA), pair.primary.paths(""));
+    pair.primary.write(&["data/key"], "lost");
+    pair.primary.await_log();
+    let mut files = pair.primary.storage.files();
+    files.iter_mut().filter(|(path, _)| is_data(path) && !known.contains(path)).for_each(|(_, it)| it.truncate(9));
+    pair.primary.storage.set_files(files);
+    pair.standby.request_promotion(PromoteOptions { latest: true, ..FORCE }).unwrap();
+    pair.standby.advance(20 * SECOND);
+    assert_contains(pair.status(), "use --as-of");
+    let as_of = pair.standby.standby().map(|standby| standby.applied);
+    pair.standby.promote(PromoteOptions { as_of, ..FORCE });
+    assert_eq!(pair.standby.content(DATA), content);
 }
 
 #[test]
