@@ -39,7 +39,7 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd e2e-sql e2e-coordination sqllogictest
 .PHONY: e2e-differential e2e-regions e2e-tutorial e2e-apps e2e-etcd e2e-python wheel
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
-.PHONY: e2e-standby sim-standby
+.PHONY: e2e-standby sim-standby e2e-replication sim-replication
 .PHONY: explore soak e2e-follow-load e2e-gray e2e-incidents e2e-upgrade
 .PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
 
@@ -73,7 +73,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      ARGS="--list"  ARGS="--without barrier-flush"
   fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
                      TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|import_rows|
-                     pg_messages|sql_text|sql_values|sql_keys|copy_data|etcd_json|etcd_requests
+                     pg_messages|pgoutput|sql_text|sql_values|sql_keys|copy_data|etcd_json|etcd_requests
   random-sql         Run random SQL statements, function calls and input.  SEEDS=1000  FIRST_SEED=0
   e2e                Test three real processes under faults. Default: load, bank and histories.
                      SCENARIO=load|bank|histories|abandon|contend|power  ARGS="--help"
@@ -109,6 +109,9 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-standby        Test a continuous backup and a standby under faults: switch over and back, then kill the primary.
                      SCENARIO=cost measures the throughput with and without the backup.  ARGS="--help"
   sim-standby        Simulate a primary and its standby under random faults.  SEEDS=1000 FIRST_SEED=0
+  e2e-replication    Move PostgreSQL in and back under pgbench and faults, move Gitea in, and publish to PostgreSQL,
+                     pg_recvlogical and Debezium.  SCENARIO=cost measures lag and throughput.  ARGS="--help"
+  sim-replication    Simulate replication streams under random faults.  SEEDS=1000 FIRST_SEED=0
   e2e-sql            Test SQL on real processes: psql, pgbench, psycopg, SQLAlchemy and Django; transfers and index
                      builds under faults; the disk space of dropped data; 5,000 tables. Default: all four.
                      SCENARIO=clients|faults|space|tables, or deletes for the disk space of three million deleted keys
@@ -147,7 +150,7 @@ Usage: make TARGET [VARIABLE=value ...]
 
 demo, sim, explore, models, fuzz, soak, sqllogictest, and the test and e2e targets end with a line
 `result key=value ...`, and exit with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd,
-e2e-kubernetes and e2e-standby need micromamba. So do release, e2e-release, deny and lint-workflows.
+e2e-kubernetes, e2e-replication and e2e-standby need micromamba. So do release, e2e-release, deny and lint-workflows.
 With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
 
@@ -334,6 +337,13 @@ sim-standby: libraries
 	@STANDBY_SEEDS=$(SEEDS) STANDBY_FIRST_SEED=$(FIRST_SEED) cargo test --workspace --test sim --quiet -- --nocapture \
 		backup::continuous::random
 
+e2e-replication: build
+	@testing/e2e/run replication/$(or $(SCENARIO),all) $(ARGS)
+
+sim-replication: libraries
+	@REPLICATION_SEEDS=$(SEEDS) REPLICATION_FIRST_SEED=$(FIRST_SEED) cargo test --workspace --test sim --quiet -- \
+		--nocapture replication::random
+
 e2e-sql: build
 ifdef SCENARIO
 	@testing/e2e/run sql/$(SCENARIO) $(ARGS)
@@ -419,6 +429,7 @@ packages:
 		$(if $(filter e2e-etcd,$(MAKECMDGOALS)),$(ETCD_PACKAGES)) \
 		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
 		$(if $(filter e2e-backup e2e-standby,$(MAKECMDGOALS)),conda:seaweedfs=4.18 conda:nodejs=22 postgresql) \
+		$(if $(filter e2e-replication,$(MAKECMDGOALS)),postgresql default-jdk-headless conda:gitea=1.25) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \
 		$(if $(filter release e2e-release,$(MAKECMDGOALS)),dpkg-dev conda:$(HELM)) \

@@ -32,6 +32,8 @@ jobs:
           - e2e-backup
           - e2e-standby
           - sim-standby SEEDS=200
+          - e2e-replication
+          - sim-replication SEEDS=200
           - e2e-console
           - e2e-coordination
           - e2e-differential

@@ -405,6 +405,24 @@ groups:
           summary: "The continuous backup lacks the last {{ $value | humanizeDuration }} of writes."
           runbook_url: docs/guides/runbook.md#flotillacontinuousbackuplagging
 
+      - alert: FlotillaReplicationSlotLagging
+        expr: max by (cluster) (flotilla_replication_slot_lag_seconds) > 600
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The consumer of a replication slot is {{ $value | humanizeDuration }} behind."
+          runbook_url: docs/guides/runbook.md#flotillareplicationslotlagging
+
+      - alert: FlotillaReplicationSlotLost
+        expr: max by (cluster) (flotilla_replication_slots_lost) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: A replication slot is lost, and its consumer gets no more changes.
+          runbook_url: docs/guides/runbook.md#flotillareplicationslotlost
+
       - alert: FlotillaStandbyLagging
         expr: max by (cluster) (flotilla_standby_lag_seconds) > 60
         for: 2m

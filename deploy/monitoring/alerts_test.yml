@@ -631,6 +631,34 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaContinuousBackupLagging"}', value: 1}
 
+  - name: FlotillaReplicationSlotLagging
+    interval: 1m
+    input_series:
+      - series: flotilla_replication_slot_lag_seconds{job="flotilla", instance="a"}
+        values: 10x60 70+60x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaReplicationSlotLagging"}', value: 1}
+
+  - name: FlotillaReplicationSlotLost
+    interval: 1m
+    input_series:
+      - series: flotilla_replication_slots_lost{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaReplicationSlotLost"}', value: 1}
+
   - name: FlotillaStandbyLagging
     interval: 1m
     input_series:

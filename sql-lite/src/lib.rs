@@ -12,7 +12,7 @@
 //!    └────► ddl ─► catalog      descriptors, their cache, sequences
 //! ```
 //!
-//! The modules are in five crates, each of which depends only on those above it:
+//! The modules are in these crates, each of which depends only on those above it:
 //!
 //! | crate | modules |
 //! |---|---|
@@ -20,6 +20,7 @@
 //! | `functions/` | `context` (what a statement runs in), `parse`, `functions` |
 //! | `planner/` | `plan` (expressions and plans), `introspection` (`pg_catalog`), `bind`, `optimize` |
 //! | `exec/` | `transaction`, `catalog`, `spill` (containers that move to disk), `exec` |
+//! | `pgoutput/`, `replication/` | the codec of logical replication, and its publisher |
 //! | this one | `ddl`, `session`, `watch`, `restore`, `notify` |
 //!
 //! `watch` streams a table's changes, and `restore` creates the objects of a backup. Neither has a session.

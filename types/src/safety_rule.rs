@@ -131,10 +131,14 @@ pub enum SafetyRule {
     StandbySteps,
     /// A standby completes its current step before it is promoted.
     StandbyWholeStep,
+    /// A replication stream sends updates that exchange the values of a unique index as deletions and insertions.
+    PublishSwaps,
+    /// A replication stream decodes each change with the descriptors of its timestamp.
+    PublishSchemaOfChange,
 }
 
 impl SafetyRule {
-    /// All rules but those of slots, continuous backups and standbys, whose tests need a storage and two clusters.
+    /// All rules but those of slots and their consumers, which have tests of their own.
     pub const ALL: [Self; 27] = [
         Self::WithinLease,
         Self::NewestGrant,
@@ -203,6 +207,8 @@ impl SafetyRule {
             Self::LogIsPassive => "log-is-passive",
             Self::StandbySteps => "standby-steps",
             Self::StandbyWholeStep => "standby-whole-step",
+            Self::PublishSwaps => "publish-swaps",
+            Self::PublishSchemaOfChange => "publish-schema-of-change",
         }
     }
 }

@@ -111,11 +111,21 @@ impl Router {
     /// resolved [`PASSIVE_LAG`](flotilla_types::PASSIVE_LAG) late, and not while a SERIALIZABLE transaction has an
     /// intent below them. Needs cluster version 16.
     pub async fn take_recent_changes(&self, request: RecentChanges) -> Option<Vec<Change>> {
-        let (subscription, id) = self.with_watches(|registry| registry.open_passive(&request));
-        let RecentChanges { span, after, up_to, .. } = request;
-        let (router, cursor, consumer) = (self.clone(), WatchCursor::after(after), Consumer::Node);
-        let watch = Watch { router, subscription, id, span, cursor, previous_values: false, consumer };
+        let (watch, RecentChanges { after, up_to, .. }) = (self.watch_passively(&request), request);
         watch.wait_for(|found| (found.frontier() >= up_to).then(|| found.take(after, up_to))).await
+    }
+
+    /// Starts the subscription of [`Self::take_recent_changes`] and waits in the same way, but takes no changes. Returns
+    /// the timestamp up to which the span is resolved.
+    pub async fn await_recent_changes(&self, request: RecentChanges) -> Timestamp {
+        let resolved = |found: &mut Subscription| Some(found.frontier()).filter(|it| *it >= request.up_to);
+        self.watch_passively(&request).wait_for(resolved).await
+    }
+
+    fn watch_passively(&self, request: &RecentChanges) -> Watch {
+        let (subscription, id) = self.with_watches(|registry| registry.open_passive(request));
+        let (router, span, cursor) = (self.clone(), request.span.clone(), WatchCursor::after(request.after));
+        Watch { router, subscription, id, span, cursor, previous_values: false, consumer: Consumer::Node }
     }
 
     /// Returns the resources that this gateway's watches use.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flotilla_types::{Key, Limits, Wait};
+use flotilla_types::{Key, Limits, Row, Timestamp, Wait};
 use futures::future::BoxFuture;
 
 use super::REQUEST_TIMEOUT;
@@ -55,13 +55,23 @@ impl Router {
 
     async fn values_before(&self, batch: &WatchBatch) -> Result<BTreeMap<Key, Option<Bytes>>, KvError> {
         let keys: BTreeSet<Key> = batch.events.iter().map(|event| event.change.key.clone()).collect();
-        let bytes_max = if keys.len() == 1 { u64::MAX } else { self.shared.config.watch.batch_bytes as u64 };
-        let as_of = Some(AsOf::At(batch.events[0].change.timestamp.prev()));
-        let mut txn = self.begin(TxnOptions { as_of, ..TxnOptions::default() })?;
-        let request = GetManyRequest { keys: keys.into_iter().collect(), lock: None, bytes_max };
-        let deadline = self.clock().mono() + REQUEST_TIMEOUT;
-        let rows = txn.get_many(request, Wait::Block, deadline).await?;
-        txn.commit(deadline).await?;
+        let rows = self.get_many_at(keys.into_iter().collect(), batch.events[0].change.timestamp.prev()).await?;
         Ok(rows.into_iter().flatten().map(|row| (row.key, Some(row.value))).collect())
+    }
+
+    /// Reads the rows that `keys` had at the past timestamp `at`.
+    ///
+    /// # Errors
+    /// Returns `ResultTooLarge` if there are several keys, and their rows exceed the size of a watch's batch. Fails after
+    /// ten seconds. See [`KvError`] for the rest.
+    pub fn get_many_at(&self, keys: Vec<Key>, at: Timestamp) -> BoxFuture<'_, Result<Vec<Option<Row>>, KvError>> {
+        Box::pin(async move {
+            let bytes_max = if keys.len() == 1 { u64::MAX } else { self.shared.config.watch.batch_bytes as u64 };
+            let mut txn = self.begin(TxnOptions { as_of: Some(AsOf::At(at)), ..TxnOptions::default() })?;
+            let deadline = self.clock().mono() + REQUEST_TIMEOUT;
+            let rows = txn.get_many(GetManyRequest { keys, lock: None, bytes_max }, Wait::Block, deadline).await?;
+            txn.commit(deadline).await?;
+            Ok(rows)
+        })
     }
 }

@@ -88,6 +88,7 @@ impl Writer {
                 columns,
                 formats(format, columns),
             )),
+            Output::CopyBoth => self.push(&copy::CopyBothResponse::new(0, 0, Vec::new())),
             Output::CopyData(data) => self.push_row(&copy::CopyData::new(data)),
             Output::CopyDone => self.push(&copy::CopyDone::new()),
         }

@@ -55,7 +55,7 @@ pub(super) async fn run(
 ) {
     let (cancel, (sender, batches)) = (session.cancel_handle(), mpsc::channel(1));
     let transport = Transport { writer, batches, frames: Batch::default(), copy_memory: None };
-    let timer = PollTimer::default();
+    let (timer, is_replication) = (PollTimer::default(), session.is_replication());
     let mut connection = Connection {
         server,
         session,
@@ -73,7 +73,10 @@ pub(super) async fn run(
     let drain_expired = async {
         closing.cancelled().await;
         is_closing.store(true, Ordering::Relaxed);
-        tokio::time::sleep(server.config.drain_timeout).await;
+        // A stream never ends by itself, and its client can resume on another node.
+        if !is_replication {
+            tokio::time::sleep(server.config.drain_timeout).await;
+        }
     };
     let rare_events = async {
         tokio::select! {
@@ -197,7 +200,7 @@ impl Client for Transport {
                     tag::TERMINATE => {
                         // The socket is not read after this message, so only the message loop can end the session.
                         self.frames = Batch::of(message);
-                        return Err(connection_lost("the client closed the connection during COPY from stdin"));
+                        return Err(connection_lost("the client closed the connection during COPY"));
                     }
                     tag => return Err(violation(format!("unexpected message type {tag:#04x} during COPY from stdin"))),
                 }

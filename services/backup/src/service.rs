@@ -299,6 +299,10 @@ impl Backups {
     /// Starts scheduled backups and limits what slots hold back, until the future is dropped. One node of the cluster
     /// should run this, but it is safe if several do. It writes nothing and wakes no range while nothing is due.
     pub async fn run_scheduler(&self) -> Infallible {
+        futures::future::join(self.follow_schedules(), slots::protect_clients(&self.env.router, &self.events)).await.0
+    }
+
+    async fn follow_schedules(&self) -> Infallible {
         let gauges = Gauges([
             metrics::gauge!("flotilla_backup_schedules_overdue"),
             metrics::gauge!("flotilla_backup_log_lag_seconds"),

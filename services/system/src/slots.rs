@@ -7,10 +7,12 @@
 //! - A slot has one [`Reader`]. A new one raises the epoch, and the confirmations of the old one then fail.
 //! - A slot that holds back too much becomes *lost* for good, and releases its protection.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use flotilla_kv::{ProtectRequest, Router};
-use flotilla_types::{Key, KeySpan, Protection, RequestId, SafetyRule, Timestamp, milliseconds, stable_hash};
+use flotilla_kv::{KvError, ProtectRequest, Router};
+use flotilla_types::{Key, KeySpan, Protection, RequestId, SafetyRule, Timestamp, keys, milliseconds, stable_hash};
+use futures::{StreamExt, TryStreamExt, stream};
 use humantime::format_duration;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +22,17 @@ use crate::{SystemError, settings};
 
 const PREFIX: &str = "slots/";
 const OWNER_PREFIX: &str = "slot ";
+/// The time between two passes of [`protect_clients`], and the time limit of their requests.
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
+const PASS_TIMEOUT: Duration = Duration::from_secs(30);
+/// How far the slot of a client advances before its protection follows.
+const PROTECTION_STEP: Duration = Duration::from_secs(120);
+const CONCURRENT_RANGES: usize = 64;
+
+/// The reason for the loss of a slot after [`was_recovered`].
+pub const RECOVERED: &str = "the cluster was recovered from a lost quorum";
+/// The reason for the loss of a slot after `BelowGcThreshold`.
+pub const COLLECTED: &str = "changes that it needed were garbage-collected";
 
 /// The record of a slot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,10 +41,24 @@ pub struct Slot {
     pub name: String,
     /// The consumer needs no changes at or below this timestamp.
     pub confirmed: Timestamp,
-    /// The number of readers so far.
+    /// Increases with each reader.
     pub epoch: u64,
     /// Why the slot is lost, if it is.
     pub lost: Option<String>,
+    /// Set if the consumer is a SQL client.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client: Option<Client>,
+}
+
+/// The SQL client of a slot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Client {
+    /// The role that has created the slot.
+    pub owner: String,
+    /// The [`origin`](crate::auth::Role::origin) of that role, which tells it from a later one of the same name.
+    pub owner_origin: Timestamp,
+    /// The OID of the database whose changes the client reads.
+    pub database: u32,
 }
 
 fn key(name: &str) -> Key {
@@ -59,14 +86,45 @@ pub async fn get(router: &Router, name: &str, deadline: Duration) -> Result<Opti
     records::get(router, &key(name), deadline).await
 }
 
-/// Creates a slot whose consumer needs the changes above `confirmed`, unless it exists. Its reader must call
-/// [`Reader::protect`] before these changes are garbage-collected.
+/// Reads all slots.
+///
+/// # Errors
+/// Fails if the system range is unavailable.
+pub async fn list(router: &Router, deadline: Duration) -> Result<Vec<Slot>, SystemError> {
+    records::scan(router, records::span(PREFIX), deadline).await
+}
+
+/// Reads the slots whose names start with `prefix`.
 ///
 /// # Errors
 /// Fails if a transaction step fails.
-pub async fn create_in(txn: &Transaction, name: &str, confirmed: Timestamp) -> Result<(), SystemError> {
-    if txn.get_for_update::<Slot>(&key(name)).await?.is_none() {
-        txn.put(&key(name), &Slot { name: name.to_owned(), confirmed, epoch: 0, lost: None }).await?;
+pub async fn list_in(txn: &Transaction, prefix: &str) -> Result<Vec<Slot>, SystemError> {
+    txn.scan(records::span(&format!("{PREFIX}{prefix}"))).await
+}
+
+/// Reads and locks a slot, or returns `None` if it does not exist.
+///
+/// # Errors
+/// Fails if a transaction step fails.
+pub async fn lock_in(txn: &Transaction, name: &str) -> Result<Option<Slot>, SystemError> {
+    txn.get_for_update(&key(name)).await
+}
+
+/// Creates a slot whose consumer needs the changes above `confirmed`, unless it exists. Without a `client`, its reader
+/// must call [`Reader::protect`] before these changes are garbage-collected.
+///
+/// # Errors
+/// Fails if a transaction step fails.
+pub async fn create_in(
+    txn: &Transaction,
+    name: &str,
+    confirmed: Timestamp,
+    client: Option<Client>,
+) -> Result<(), SystemError> {
+    if lock_in(txn, name).await?.is_none() {
+        // A reader of an earlier slot of this name must not find its own epoch.
+        let epoch = confirmed.wall;
+        txn.put(&key(name), &Slot { name: name.to_owned(), confirmed, epoch, lost: None, client }).await?;
     }
     Ok(())
 }
@@ -116,7 +174,7 @@ pub async fn enforce_limits(
 ) -> Result<(), SystemError> {
     // The slots are read second, so that one that is created meanwhile does not count as removed.
     let protections = router.protections(deadline).await?.list;
-    let mut slots: Vec<Slot> = records::scan(router, records::span(PREFIX), deadline).await?;
+    let mut slots = list(router, deadline).await?;
     slots.retain(|slot| slot.lost.is_none());
     for protection in &protections {
         if holder(protection).is_some_and(|name| slots.iter().all(|slot| slot.name != name)) {
@@ -140,6 +198,75 @@ pub async fn enforce_limits(
         lose(router, events, slot, &reason, deadline).await?;
     }
     Ok(())
+}
+
+/// Keeps all permanent SQL data protected for the slots of clients, and reports their state in the metrics, until the
+/// future is dropped. One node should run this. A client cannot do it, because it may be connected only briefly.
+pub async fn protect_clients(router: &Router, events: &EventLog) -> Infallible {
+    struct Gauges([metrics::Gauge; 2]);
+
+    impl Drop for Gauges {
+        fn drop(&mut self) {
+            self.0.iter().for_each(|gauge| gauge.set(0));
+        }
+    }
+
+    let Gauges([lag, lost]) = &Gauges([
+        metrics::gauge!("flotilla_replication_slot_lag_seconds"),
+        metrics::gauge!("flotilla_replication_slots_lost"),
+    ]);
+    loop {
+        let deadline = || router.clock().mono() + PASS_TIMEOUT;
+        let pass = async {
+            let slots = list(router, deadline()).await?.into_iter().filter(|slot| slot.client.is_some());
+            let (usable, unusable): (Vec<_>, Vec<_>) = slots.partition(|slot| slot.lost.is_none());
+            let oldest = usable.iter().map(|slot| slot.confirmed).min().unwrap_or(Timestamp::MAX);
+            lag.set(router.clock().physical().since(oldest));
+            lost.set(unusable.len() as f64);
+            for slot in usable {
+                protect_client(router, events, slot, deadline()).await?;
+            }
+            Ok::<_, SystemError>(())
+        };
+        if let Err(error) = pass.await {
+            tracing::debug!(%error, "cannot move the protections of replication slots yet");
+        }
+        router.clock().sleep(PASS_INTERVAL).await;
+    }
+}
+
+async fn protect_client(router: &Router, events: &EventLog, slot: Slot, deadline: Duration) -> Result<(), SystemError> {
+    let protections = router.protections(deadline).await?.list;
+    let held: Vec<_> = protections.iter().filter(|it| holder(it) == Some(&slot.name)).map(|it| it.timestamp).collect();
+    if matches!(held[..], [at] if at <= slot.confirmed && slot.confirmed < at.plus(PROTECTION_STEP)) {
+        return Ok(());
+    }
+    let (reader, spans) = (Reader { slot }, [KeySpan { start: keys::SQL, end: keys::SQL_TEMPORARY }]);
+    match reader.protect(router, &spans, deadline).await {
+        Err(SystemError::Kv(KvError::BelowGcThreshold { .. })) => {
+            lose(router, events, &reader.slot, COLLECTED, deadline).await
+        }
+        result => result,
+    }
+}
+
+/// Returns whether a recovery from a lost quorum may have discarded versions above `after` in one of `ranges`. Each of
+/// these spans must lie in one range. A subscription to such a range always reports that changes are missing.
+///
+/// # Errors
+/// Fails if a range is unavailable.
+pub async fn was_recovered(
+    router: &Router,
+    ranges: &[KeySpan],
+    after: Timestamp,
+    deadline: Duration,
+) -> Result<bool, KvError> {
+    let check = |start: Key| async move {
+        let was_reset = router.history_start(&start, deadline).await? > after;
+        Ok(was_reset && router.recovered_at(&start, deadline).await? > after)
+    };
+    let starts: Vec<_> = ranges.iter().map(|span| span.start.clone()).collect();
+    stream::iter(starts).map(check).buffer_unordered(CONCURRENT_RANGES).try_any(std::future::ready).await
 }
 
 /// The right to advance a slot, until another reader acquires it.

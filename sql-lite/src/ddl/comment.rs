@@ -7,7 +7,7 @@ use flotilla_sql_types::schema::{Descriptor, Relation, View};
 use pg_query::protobuf::{CommentStmt, ObjectType};
 
 use super::editor::Editor;
-use super::{install, names, table, tree, types};
+use super::{install, names, publication, table, tree, types};
 
 pub(super) fn set(editor: &mut Editor<'_>, statement: &CommentStmt) -> Result<()> {
     use ObjectType as Kind;
@@ -17,6 +17,7 @@ pub(super) fn set(editor: &mut Editor<'_>, statement: &CommentStmt) -> Result<()
         Kind::ObjectColumn => return set_on_column(editor, &name()?, comment),
         Kind::ObjectExtension if install::skips_language(editor, &name()?.concat()) => return Ok(()),
         Kind::ObjectExtension => install::owned(editor, &name()?.concat())?.header.id,
+        Kind::ObjectPublication => publication::owned(editor, &name()?.concat())?.header.id,
         Kind::ObjectDatabase => editor.database(&name()?.concat())?,
         Kind::ObjectSchema => editor.schema(&name()?.concat())?,
         Kind::ObjectTable | Kind::ObjectView | Kind::ObjectSequence | Kind::ObjectIndex => {

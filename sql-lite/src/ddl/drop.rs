@@ -15,7 +15,7 @@ use pg_query::protobuf::{DropStmt, ObjectType};
 
 use super::editor::Editor;
 use super::tree::{self, required};
-use super::{install, lock, names, sequence, table, types};
+use super::{install, lock, names, publication, sequence, table, types};
 
 /// Something that can be dropped. The first `Oid` of a part is its table. Objects are removed in the order of the
 /// variants, so that the descriptors are valid when the loss of a primary key rewrites a table.
@@ -96,7 +96,10 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &DropStmt) -> Re
     use ObjectType::{ObjectIndex, ObjectSchema, ObjectSequence, ObjectTable, ObjectView};
     let kind = statement.remove_type();
     let tag = format!("DROP {}", tree::object_keyword(kind));
-    let is_other = matches!(kind, ObjectType::ObjectType | ObjectType::ObjectDomain | ObjectType::ObjectExtension);
+    let is_other = matches!(
+        kind,
+        ObjectType::ObjectType | ObjectType::ObjectDomain | ObjectType::ObjectExtension | ObjectType::ObjectPublication
+    );
     tree::reject(&[(
         !is_other && ![ObjectTable, ObjectView, ObjectSequence, ObjectIndex, ObjectSchema].contains(&kind),
         &tag,
@@ -134,6 +137,10 @@ fn resolve(editor: &Editor<'_>, kind: ObjectType, name: &NodeEnum) -> Result<Obj
     }
     if kind == ObjectType::ObjectExtension {
         return install::owned(editor, &tree::name_parts(name)?.concat()).map(|it| Object::Descriptor(it.header.id));
+    }
+    if kind == ObjectType::ObjectPublication {
+        return publication::owned(editor, &tree::name_parts(name)?.concat())
+            .map(|it| Object::Descriptor(it.header.id));
     }
     let name = tree::relation_name(&tree::name_parts(name)?)?;
     if kind == ObjectType::ObjectSchema {

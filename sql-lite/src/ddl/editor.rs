@@ -379,6 +379,7 @@ fn references(descriptor: &Descriptor) -> BTreeSet<(Oid, u32)> {
         | Descriptor::Schema(_)
         | Descriptor::Defaults(_)
         | Descriptor::Extension(_)
+        | Descriptor::Publication(_)
         | Descriptor::View(_)
         | Descriptor::Type(_) => BTreeSet::new(),
     }

@@ -22,6 +22,7 @@ mod jobs;
 mod lock;
 pub(crate) mod names;
 mod privileges;
+mod publication;
 mod rename;
 mod roles;
 mod scan;
@@ -43,7 +44,7 @@ use flotilla_sql_functions::context::Login;
 use flotilla_sql_functions::parse::{Ast, Extension, Parsed};
 use flotilla_sql_types::codec::relation_span;
 use flotilla_sql_types::error::{Notice, Result, SqlError, SqlState};
-use flotilla_sql_types::schema::Descriptor;
+use flotilla_sql_types::schema::{Descriptor, Oid};
 use flotilla_sql_types::value::Datum;
 use flotilla_system::events::{Event, EventLog};
 use flotilla_system::jobs::Jobs;
@@ -90,6 +91,7 @@ pub(crate) struct SchemaChanges {
     events: Vec<(Arc<str>, Event)>,
     /// The spans of the sequences that have got another owner, each with that of its table.
     new_owners: Vec<(KeySpan, Option<KeySpan>)>,
+    dropped_database: Option<Oid>,
 }
 
 /// The position of a statement in its transaction.
@@ -157,6 +159,7 @@ impl SchemaChanges {
             is_concurrent: false,
             events: Vec::new(),
             new_owners: Vec::new(),
+            dropped_database: None,
         }
     }
 
@@ -235,6 +238,9 @@ impl SchemaChanges {
                 let builds = index_build::start(&self.services, context, before, after, self.is_concurrent);
                 self.builds.extend(Box::pin(builds).await?);
             }
+            if let (Some(Descriptor::Database(database)), None) = (before, after) {
+                self.dropped_database = Some(database.header.id);
+            }
             let owner = |it: &Option<Descriptor>| match it {
                 Some(Descriptor::Sequence(sequence)) => sequence.owned_by.map(|owner| owner.table),
                 _ => None,
@@ -261,6 +267,11 @@ impl SchemaChanges {
         // The transaction has committed, and a sequence in the wrong place is only slower.
         if let Err(error) = Box::pin(policies::copy_placement(router, &self.new_owners, jobs::deadline(router))).await {
             tracing::warn!(%error, "cannot place a sequence with its table; set the table's policy again");
+        }
+        if let Some(database) = self.dropped_database
+            && let Err(error) = Box::pin(flotilla_sql_replication::drop_slots_of_database(router, database)).await
+        {
+            tracing::warn!(%error, "cannot drop the replication slots of a dropped database; see pg_replication_slots");
         }
         for build in &self.builds {
             Box::pin(build.wait(&self.services.jobs)).await?;
@@ -321,6 +332,12 @@ async fn dispatch(editor: &mut Editor<'_>, statement: &NodeEnum, sql: &str) -> R
         NodeEnum::AlterDomainStmt(alter) => types::alter_domain(editor, alter).await.map(tagged("ALTER DOMAIN")),
         NodeEnum::CreateExtensionStmt(create) => install::create(editor, create).await.map(tagged("CREATE EXTENSION")),
         NodeEnum::AlterExtensionStmt(alter) => install::update(editor, alter).map(tagged("ALTER EXTENSION")),
+        NodeEnum::CreatePublicationStmt(create) => {
+            publication::create(editor, create).await.map(tagged("CREATE PUBLICATION"))
+        }
+        NodeEnum::AlterPublicationStmt(alter) => {
+            publication::alter(editor, alter).await.map(tagged("ALTER PUBLICATION"))
+        }
         NodeEnum::CreateSeqStmt(create) => sequence::create(editor, create).await.map(tagged("CREATE SEQUENCE")),
         NodeEnum::AlterSeqStmt(alter) => sequence::alter(editor, alter).await.map(tagged("ALTER SEQUENCE")),
         NodeEnum::AlterTableStmt(alter) => table::alter(editor, alter).await,

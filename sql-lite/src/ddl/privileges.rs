@@ -12,9 +12,9 @@ use super::access::default_privileges;
 use super::drop::{self, Object};
 use super::editor::Editor;
 use super::tree::{self, nodes, required};
-use super::{roles, sequence, types};
+use super::{publication, roles, sequence, types};
 
-/// Runs `OWNER TO` for a database, a schema or a type.
+/// Runs `OWNER TO` for a database, a schema, a type or a publication.
 pub(super) async fn alter_owner(editor: &mut Editor<'_>, statement: &AlterOwnerStmt) -> Result<String> {
     let tag = format!("ALTER {}", tree::object_keyword(statement.object_type()));
     let name = || tree::name_parts(tree::child(&statement.object)?).map(|parts| parts.concat());
@@ -24,6 +24,7 @@ pub(super) async fn alter_owner(editor: &mut Editor<'_>, statement: &AlterOwnerS
             editor.database(&name()?)?
         }
         ObjectType::ObjectSchema => editor.schema(&name()?)?,
+        ObjectType::ObjectPublication => publication::owned(editor, &name()?)?.header.id,
         kind @ (ObjectType::ObjectType | ObjectType::ObjectDomain) => {
             types::resolve(editor, tree::child(&statement.object)?, kind)?
         }
@@ -55,6 +56,11 @@ fn give_to(editor: &mut Editor<'_>, id: Oid, owner: String) -> Result<()> {
         _ => {}
     }
     // The new owner must have been able to create the object.
+    if matches!(editor.descriptor(id)?, Descriptor::Publication(it) if it.members.is_none())
+        && !editor.env().roles.is_admin(&owner)
+    {
+        return Err(error!(INSUFFICIENT_PRIVILEGE, "the owner of a FOR ALL TABLES publication must be a superuser"));
+    }
     if let Some(parent) = editor.snapshot().get(editor.descriptor(id)?.header().parent)
         && !editor.is_member(ADMIN)
     {
@@ -147,6 +153,7 @@ fn reachable(editor: &Editor<'_>) -> Vec<Descriptor> {
     let schemas = snapshot.children(editor.env().database);
     let contents = schemas.flat_map(|schema| [schema].into_iter().chain(snapshot.children(schema)));
     let contents = contents.chain(snapshot.extensions(editor.env().database).map(|extension| extension.header.id));
+    let contents = contents.chain(snapshot.publications(editor.env().database).map(|it| it.header.id));
     snapshot.children(Oid::NONE).chain(contents).filter_map(|id| snapshot.get(id)).cloned().collect()
 }
 

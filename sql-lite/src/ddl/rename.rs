@@ -8,7 +8,7 @@ use pg_query::protobuf::{AlterObjectSchemaStmt, ObjectType, RenameStmt};
 
 use super::editor::Editor;
 use super::tree::{self, required};
-use super::{database, install, names, sequence, table, temporary, types};
+use super::{database, install, names, publication, sequence, table, temporary, types};
 
 pub(super) fn rename(editor: &mut Editor<'_>, statement: &RenameStmt) -> Result<String> {
     use ObjectType as Kind;
@@ -23,6 +23,9 @@ pub(super) fn rename(editor: &mut Editor<'_>, statement: &RenameStmt) -> Result<
     match kind {
         Kind::ObjectDatabase => rename_database(editor, old, new)?,
         Kind::ObjectSchema => rename_schema(editor, old, new)?,
+        Kind::ObjectPublication => {
+            publication::rename(editor, &tree::name_parts(tree::child(&statement.object)?)?.concat(), new)?;
+        }
         Kind::ObjectDomain if statement.rename_type() == Kind::ObjectDomconstraint => {
             types::rename_constraint(editor, tree::child(&statement.object)?, old, new)?;
         }

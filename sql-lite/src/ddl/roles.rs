@@ -297,8 +297,14 @@ fn attribute_change(editor: &Editor<'_>, name: &str, option: &DefElem, is_admin:
             let until = from_text(&tree::option_text(option)?, Type::TIMESTAMPTZ, editor.env())?;
             Attribute::ValidUntil(Some(until.as_timestamp()?))
         }
-        "isreplication" | "bypassrls" if is_admin || !is_enabled(option)? => return Ok(None),
-        "isreplication" => return Err(SqlError::unsupported("the role attribute REPLICATION")),
+        "isreplication" | "bypassrls" if is_admin && is_enabled(option)? => return Ok(None),
+        "isreplication" if is_enabled(option)? => {
+            flotilla_sql_replication::check_version(editor.txn().router()).map(|()| Attribute::Replicates(true))?
+        }
+        "isreplication" if editor.env().roles.roles().get(name).is_some_and(|role| role.replicates) => {
+            Attribute::Replicates(false)
+        }
+        "isreplication" | "bypassrls" if !is_enabled(option)? => return Ok(None),
         other => return Err(SqlError::unsupported(format_args!("the role attribute {}", other.to_uppercase()))),
     };
     let now = UNIX_EPOCH + Duration::from_nanos(editor.txn().router().clock().physical().wall);

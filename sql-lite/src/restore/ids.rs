@@ -13,8 +13,8 @@ use flotilla_backup::{PrefixRewrite, SqlPlan, SqlScope};
 use flotilla_sql_types::codec::data_span;
 use flotilla_sql_types::schema::{
     Check, Column, ColumnDefault, Database, Defaults, Descriptor, Domain, DomainUse, Extension, ForeignKey, Fragment,
-    Header, Index, IndexKey, KeyPart, Label, Oid, Schema, Sequence, SequenceOwner, StorageId, StoredExpr, Table,
-    TypeDefinition, UserType, View, ViewColumn, ViewSource, ViewType,
+    Header, Index, IndexKey, KeyPart, Label, Oid, Publication, Schema, Sequence, SequenceOwner, StorageId, StoredExpr,
+    Table, TypeDefinition, UserType, View, ViewColumn, ViewSource, ViewType,
 };
 use flotilla_sql_types::value::{BaseType, Type};
 use flotilla_types::KeySpan;
@@ -117,6 +117,16 @@ fn visit(descriptor: &mut Descriptor, visitor: Visitor<'_>) {
             let Extension { schema, header: _ } = Arc::make_mut(extension);
             visitor(&mut schema.0);
         }
+        Descriptor::Publication(publication) => {
+            let Publication { members, header: _, actions: _ } = Arc::make_mut(publication);
+            if let Some(members) = members {
+                for (mut table, mut id) in std::mem::take(members) {
+                    visitor(&mut table.0);
+                    visitor(&mut id.0);
+                    members.insert(table, id);
+                }
+            }
+        }
         Descriptor::Type(user_type) => visit_user_type(Arc::make_mut(user_type), visitor),
     }
 }
@@ -130,6 +140,7 @@ fn visit_table(table: &mut Table, visitor: Visitor<'_>) {
         disabled_keys,
         loaded_over,
         loaded_after: _,
+        history: _,
         locality: _,
         homing: _,
         header: _,

@@ -144,6 +144,9 @@ impl Selection {
         for descriptor in &mut self.descriptors {
             if let Descriptor::Type(user_type) = descriptor {
                 pruner.domain(Arc::make_mut(user_type));
+            } else if let Descriptor::Publication(publication) = descriptor {
+                let members = Arc::make_mut(publication).members.iter_mut();
+                members.for_each(|members| members.retain(|table, _| backup.table(*table).is_some()));
             }
         }
         Ok(())

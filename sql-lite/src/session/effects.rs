@@ -121,6 +121,10 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
             signal(session, env, process_id.as_int()?, effect == Effect::TerminateBackend).await.map(Datum::Bool)
         }
         (Effect::RelationSize { data, indexes }, [id]) => relation_size(id, data, indexes, env, context.txn()).await,
+        (Effect::CreateSlot | Effect::DropSlot | Effect::AdvanceSlot, [_, ..]) => {
+            Box::pin(super::replication::call(session, effect, args, env)).await
+        }
+        (Effect::CurrentLsn, []) => Box::pin(super::replication::current_lsn(session, context)).await,
         (Effect::ExportSnapshot, []) => super::snapshots::export(context).await.map(Datum::from),
         (Effect::TransactionId { assigns, is_xid8 }, []) => {
             let known = session.activity.lock().transaction_id;

@@ -349,6 +349,14 @@ impl Engine {
             shared.audit_denial(&error);
             return Err(error.with_detail("User does not have CONNECT privilege."));
         }
+        if shared.is_replication && !node.roles.current().may_replicate(&shared.user) {
+            node.roles.refresh(node.deadline()).await;
+            if !node.roles.current().may_replicate(&shared.user) {
+                let error = error!(INSUFFICIENT_PRIVILEGE, "must be superuser or replication role to start walsender");
+                shared.audit_denial(&error);
+                return Err(error);
+            }
+        }
         if snapshot.regions_of(database.header().id).is_some() {
             node.catalog.keep_row_ids_ahead();
         }

@@ -80,9 +80,11 @@ pub enum Output {
     CopyIn(Format, i16),
     /// Starts `COPY TO STDOUT`.
     CopyOut(Format, i16),
-    /// One row of `COPY TO STDOUT`.
+    /// Starts a replication stream, in which both sides send `CopyData`.
+    CopyBoth,
+    /// One row of `COPY TO STDOUT`, or one message of a replication stream.
     CopyData(Bytes),
-    /// Ends `COPY TO STDOUT`.
+    /// Ends `COPY TO STDOUT` or a replication stream.
     CopyDone,
 }
 
@@ -92,6 +94,6 @@ pub trait Client: Send {
     /// Sends messages. The client may buffer them, and waits while its buffer is full. The session itself holds back
     /// the output of a statement for as long as it might retry it.
     fn send(&mut self, messages: &mut dyn Iterator<Item = Output>) -> BoxFuture<'_, Result<(), SqlError>>;
-    /// Flushes the output and returns the next piece of `COPY FROM STDIN` data, or `None` after `CopyDone`.
+    /// Flushes the output and returns the next `CopyData` message, or `None` after `CopyDone`.
     fn receive_copy_data(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, SqlError>>;
 }

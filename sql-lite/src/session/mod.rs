@@ -38,6 +38,7 @@ mod prepared;
 mod processor;
 mod query;
 mod read_only;
+mod replication;
 mod request;
 mod rows;
 mod runner;
@@ -274,6 +275,12 @@ impl Session {
         self.shared.node.memory.session_bytes().saturating_sub(self.shared.node.plans.reserved_bytes())
     }
 
+    /// Returns whether the client has connected with `replication=database`.
+    #[must_use]
+    pub fn is_replication(&self) -> bool {
+        self.shared.is_replication
+    }
+
     /// Returns the handle that interrupts this session.
     #[must_use]
     pub fn cancel_handle(&self) -> CancelHandle {
@@ -289,6 +296,13 @@ impl Session {
     async fn run_query_string(&mut self, sql: &str, request: &mut Request<'_>) -> Result<()> {
         self.close_statement("");
         self.close_portal("");
+        if self.shared.is_replication
+            && let Some(command) = flotilla_sql_replication::Command::parse(sql)?
+        {
+            self.shared.activity.lock().begin_command(request.begin_statement());
+            let work = Box::pin(replication::run(command, &self.shared, &mut self.runner, &mut request.outbox));
+            return self.shared.interruptible(None, work).await;
+        }
         before_parsing(sql, &self.shared);
         if let Some(statements) = split_statements(sql, &self.shared.memory)? {
             let _memory = self.shared.memory.reserve_bytes(size_of_val(&statements[..]))?;

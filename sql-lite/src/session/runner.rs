@@ -71,7 +71,12 @@ impl Runner {
 
     /// Fails with SQLSTATE 25P02 if the transaction has failed and does not accept `query`.
     pub(super) fn check_accepts(&self, query: &Query) -> Result<()> {
-        if self.status() == TransactionStatus::Failed && !query.ends_failure() {
+        self.check_not_failed().or_else(|error| if query.ends_failure() { Ok(()) } else { Err(error) })
+    }
+
+    /// Fails with SQLSTATE 25P02 if the transaction has failed.
+    pub(super) fn check_not_failed(&self) -> Result<()> {
+        if self.status() == TransactionStatus::Failed {
             let message = "current transaction is aborted, commands ignored until end of transaction block";
             return Err(error!(IN_FAILED_SQL_TRANSACTION, "{message}"));
         }

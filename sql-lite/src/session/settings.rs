@@ -164,8 +164,10 @@ fn startup_settings(parameters: &[(String, String)]) -> Result<Vec<(String, Stri
     for (name, value) in parameters {
         match name.as_str() {
             "options" => settings.extend(parse_options(value)?),
-            "replication" if parse_bool(value) == Some(false) => {}
-            "replication" => return Err(SqlError::unsupported("a replication connection")),
+            "replication" if value == "database" || parse_bool(value) == Some(false) => {}
+            "replication" => {
+                return Err(SqlError::unsupported("physical replication").with_hint("Use replication=database."));
+            }
             _ => named.push((name.clone(), value.clone())),
         }
     }

@@ -3,8 +3,8 @@
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use flotilla_kv::{Router, TxnOwner};
@@ -14,10 +14,12 @@ use flotilla_sql_functions::context::{
     ScanCount, SessionState, SessionTable, Settings, SpillAccount, TransactionModes, WorkMeter,
 };
 use flotilla_sql_planner::introspection;
+use flotilla_sql_replication::StreamStatus;
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{Oid, Snapshot};
 use flotilla_sql_types::value::{BaseType, Datum};
 use flotilla_system::auth::READ_ALL_STATS;
+use flotilla_system::slots::Slot;
 use flotilla_types::budget::Consumer;
 use flotilla_types::{ClusterVersion, Timestamp};
 use futures::FutureExt;
@@ -56,6 +58,8 @@ pub(super) struct Shared {
     /// When the user was created, which tells it from an earlier user of the same name.
     pub(super) user_created: Timestamp,
     pub(super) login: Login,
+    /// Whether the session accepts the commands of logical replication.
+    pub(super) is_replication: bool,
     /// The role statements of the last transaction that has run a utility statement. It has none once it has ended.
     pub(super) txn_roles: Mutex<TxnRoles>,
     pub(super) database: Oid,
@@ -79,7 +83,7 @@ pub(super) struct Shared {
     pub(super) notifications: Notifications,
     pub(super) client_address: Option<SocketAddr>,
     server_address: Option<SocketAddr>,
-    system_identifier: i64,
+    pub(super) system_identifier: i64,
     /// See [`ConnectOptions::tls`].
     pub(super) tls: Option<(String, String)>,
     pub(super) start_time: i64,
@@ -115,6 +119,10 @@ pub(super) struct Activity {
     pub(super) progress: Option<Progress>,
     /// What [`SessionState::collect_activity`] has last read in the transaction.
     pub(super) collection: Option<(Arc<Collection>, Reservation)>,
+    /// The replication slots that it has read with that.
+    pub(super) slots: Vec<Slot>,
+    /// The status of the running replication stream.
+    pub(super) stream: Weak<Mutex<StreamStatus>>,
     /// The warnings to send at the end of the statement.
     pub(super) warnings: Vec<SqlError>,
 }
@@ -123,6 +131,11 @@ impl Activity {
     pub(super) fn end_transaction(&mut self) {
         (self.transaction_time, self.transaction_id, self.collection) = (None, None, None);
         self.transactions += 1;
+    }
+
+    /// Shows that a replication command has started at `time`.
+    pub(super) fn begin_command(&mut self, time: i64) {
+        (self.state, self.statement_time, self.query, self.progress) = ("active", time, None, None);
     }
 
     pub(super) fn running_progress(&self) -> Option<Progress> {
@@ -164,6 +177,7 @@ impl Shared {
             user: options.user.into(),
             user_created,
             login: options.login,
+            is_replication: options.settings.iter().any(|(name, value)| name == "replication" && value == "database"),
             txn_roles: Mutex::default(),
             database,
             departure: Arc::new(Departure::new(router.clone(), cancel.clone(), locks.clone())),
@@ -183,6 +197,8 @@ impl Shared {
                 query: None,
                 progress: None,
                 collection: None,
+                slots: Vec::new(),
+                stream: Weak::new(),
                 warnings: Vec::new(),
             }),
             prepared: PreparedStatements::default(),
@@ -461,9 +477,12 @@ impl SessionState for Shared {
                 self.node.statistics.rows(only_user.map(|user| (user, created(user))))
             }
             SessionTable::Databases => self.node.databases.rows(&self.node.sessions(), &env.snapshot),
-            SessionTable::Activity | SessionTable::Encryption | SessionTable::Locks | SessionTable::Progress => {
-                self.session_rows(table, env)
-            }
+            SessionTable::Activity
+            | SessionTable::Encryption
+            | SessionTable::Locks
+            | SessionTable::Progress
+            | SessionTable::Slots
+            | SessionTable::Streams => self.session_rows(table, env),
         }
     }
 

@@ -27,7 +27,12 @@ pub(super) fn is_fixed(modes: TransactionModes) -> bool {
 pub(super) async fn export(context: &ExecContext) -> Result<String> {
     let timestamp = context.txn().fix_snapshot().await?;
     context.catalog.keep_snapshot();
-    Ok(format!("{:016X}-{:08X}-1", timestamp.wall, timestamp.logical))
+    Ok(identifier(timestamp))
+}
+
+/// Returns the name by which `SET TRANSACTION SNAPSHOT` imports the snapshot at `timestamp`.
+pub(super) fn identifier(timestamp: Timestamp) -> String {
+    format!("{:016X}-{:08X}-1", timestamp.wall, timestamp.logical)
 }
 
 /// Implements `SET TRANSACTION SNAPSHOT`.

@@ -23,16 +23,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("sql-functions", &["kv", "sql-types", "system", "types"]),
     ("sql-planner", &["sql-functions", "sql-types", "system", "types"]),
     ("sql-exec", &["kv", "placement", "sql-functions", "sql-planner", "sql-types", "system", "types"]),
+    ("pgoutput", &[]),
+    ("sql-replication", &["kv", "pgoutput", "sql-exec", "sql-functions", "sql-types", "system", "types"]),
     (
         "sql-lite",
         &[
             "backup",
             "kv",
+            "pgoutput",
             "placement",
             "security",
             "sql-exec",
             "sql-functions",
             "sql-planner",
+            "sql-replication",
             "sql-types",
             "system",
             "types",
@@ -40,7 +44,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("client", &["proto", "security", "types"]),
     ("proxy", &[]),
-    ("cli", &["client", "proto", "proxy", "security", "sql-functions", "types"]),
+    ("cli", &["client", "pgoutput", "proto", "proxy", "security", "sql-functions", "types"]),
     (
         "node",
         &[
@@ -98,6 +102,8 @@ const BANNED: &[(&str, &[&str])] = &[
     ("sql-functions", &["tokio", "tonic", "rocksdb"]),
     ("sql-planner", &["tokio", "tonic", "rocksdb"]),
     ("sql-exec", &["tokio", "tonic", "rocksdb"]),
+    ("pgoutput", &["tokio", "tonic", "rocksdb"]),
+    ("sql-replication", &["tokio", "tonic", "rocksdb"]),
     ("sql-lite", &["tokio", "tonic", "rocksdb"]),
     ("check", &["tokio", "tonic", "rocksdb"]),
     ("storage", &["tokio", "tonic"]),

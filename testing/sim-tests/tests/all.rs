@@ -32,6 +32,7 @@ mod offline_ranges;
 mod overload;
 mod partial_partitions;
 mod placement;
+mod replication;
 mod savepoints;
 mod seeds;
 mod shared_rounds;

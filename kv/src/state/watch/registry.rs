@@ -123,7 +123,7 @@ impl WatchRegistry {
     }
 
     /// Registers a watcher of the passive subscription that `reader` has for `span`. The limits do not apply, because
-    /// clients cannot create these.
+    /// each reader needs a slot.
     pub(crate) fn open_passive(&mut self, request: &RecentChanges) -> (SubscriptionId, WatcherId) {
         let linger = request.linger.div_duration_f64(MAINTENANCE_INTERVAL).ceil() as u32;
         self.add_watcher((request.span.clone(), Some(request.reader)), request.after, Some(request.after), linger)

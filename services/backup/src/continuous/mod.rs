@@ -23,10 +23,10 @@ use flotilla_kv::KvError;
 use flotilla_system::SystemError;
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate};
 use flotilla_system::slots::{self, Reader};
-use flotilla_types::{KeySpan, PASSIVE_LAG, Timestamp};
+use flotilla_types::{PASSIVE_LAG, Timestamp};
 use futures::channel::mpsc;
 use futures::future::{BoxFuture, Either, join3, select};
-use futures::{SinkExt, StreamExt, TryStreamExt, stream};
+use futures::{SinkExt, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,6 @@ use crate::{BackupId, BackupLocation, Result, access, schedule};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of captured intervals that wait for an export.
 const QUEUED_MAX: usize = 720;
-const CONCURRENT_RANGES: usize = 64;
 const REPLACED: &str = "the backups at its URL were replaced";
 
 #[derive(Serialize, Deserialize)]
@@ -178,7 +177,7 @@ impl LogWriter<'_> {
         let checkpoint = &Checkpoint { collection: collection.id()?.to_owned(), start, epoch: job.epoch };
         let (name, acquired) = (&schedule::slot_name(job.id), &Mutex::new(None));
         let acquire = |txn| async move {
-            slots::create_in(&txn, name, start.timestamp()).await?;
+            slots::create_in(&txn, name, start.timestamp(), None).await?;
             let reader = Reader::acquire_in(&txn, name).await?;
             *acquired.lock() = Some(reader);
             JobUpdate::default().checkpoint(checkpoint)
@@ -209,7 +208,7 @@ impl LogWriter<'_> {
     /// Gives up the slot if `result` shows that changes are gone.
     async fn unless_collected(&self, reader: &Reader, result: Result<()>) -> Result<()> {
         if matches!(result, Err(SystemError::Kv(KvError::BelowGcThreshold { .. }))) {
-            return self.lose(reader, "changes that it needed were garbage-collected").await;
+            return self.lose(reader, slots::COLLECTED).await;
         }
         result
     }
@@ -281,15 +280,8 @@ impl LogWriter<'_> {
             spans.extend(env.router.divide_by_range(span, env.deadline()).await?);
         }
         // A recovery discards versions. It is recorded only later, but its ranges are always among those missed.
-        let was_recovered = |span: KeySpan| async move {
-            let was_reset = env.router.history_start(&span.start, env.deadline()).await? > id.start.timestamp();
-            Ok::<_, KvError>(
-                was_reset && env.router.recovered_at(&span.start, env.deadline()).await? > id.start.timestamp(),
-            )
-        };
-        let checks = stream::iter(spans.clone()).map(was_recovered).buffer_unordered(CONCURRENT_RANGES);
-        if checks.try_any(std::future::ready).await? {
-            return self.lose(reader, "the cluster was recovered from a lost quorum").await;
+        if slots::was_recovered(&env.router, &spans, id.start.timestamp(), env.deadline()).await? {
+            return self.lose(reader, slots::RECOVERED).await;
         }
         let probe = collection.write_log_probe(id, env.router.request_id()?).await?;
         let work =

@@ -100,6 +100,12 @@ impl Catalog {
         self.is_member(name, ADMIN)
     }
 
+    /// Returns whether `name` is an administrator, or has [`Role::replicates`].
+    #[must_use]
+    pub fn may_replicate(&self, name: &str) -> bool {
+        self.is_admin(name) || self.roles().get(name).is_some_and(|role| role.replicates)
+    }
+
     /// Returns whether `name` may grant and revoke `role` in SQL. Unless `name` is an administrator, that needs
     /// [`Role::admin_of`] or [`Role::creator`], and `role` must lead to no access outside SQL that `name` lacks.
     #[must_use]

@@ -69,6 +69,9 @@ pub struct Role {
     /// Whether the role may create roles in SQL, and alter and drop those that it administers. Members do not inherit
     /// this.
     pub creates_roles: bool,
+    /// Whether the role may use replication slots. Members do not inherit this. Needs cluster version 16.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replicates: bool,
     /// The role that has created this one without being an administrator. It administers this role, but is not thereby
     /// a member, so it gains nothing from what this role is granted later.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -116,6 +119,8 @@ pub enum Attribute {
     CreatesDatabases(bool),
     /// See [`Role::creates_roles`].
     CreatesRoles(bool),
+    /// See [`Role::replicates`].
+    Replicates(bool),
     /// See [`Role::connection_limit`].
     ConnectionLimit(Option<u32>),
     /// See [`Role::valid_until`].
@@ -130,6 +135,7 @@ impl Attribute {
             Self::NoInherit(value) => replace(&mut role.no_inherit, value) != value,
             Self::CreatesDatabases(value) => replace(&mut role.creates_databases, value) != value,
             Self::CreatesRoles(value) => replace(&mut role.creates_roles, value) != value,
+            Self::Replicates(value) => replace(&mut role.replicates, value) != value,
             Self::ConnectionLimit(value) => replace(&mut role.connection_limit, value) != value,
             Self::ValidUntil(value) => replace(&mut role.valid_until, value) != value,
         }
@@ -143,6 +149,7 @@ impl fmt::Display for Attribute {
             Self::NoInherit(value) => write!(f, "inherit={}", !value),
             Self::CreatesDatabases(value) => write!(f, "createdb={value}"),
             Self::CreatesRoles(value) => write!(f, "createrole={value}"),
+            Self::Replicates(value) => write!(f, "replication={value}"),
             Self::ConnectionLimit(limit) => write!(f, "connection_limit={}", limit.map_or(-1, i64::from)),
             Self::ValidUntil(None | Some(i64::MAX)) => f.write_str("valid_until=infinity"),
             Self::ValidUntil(Some(micros)) => write!(f, "valid_until={}", micros / 1_000_000),
@@ -243,7 +250,8 @@ pub(super) fn is_member(roles: &Roles, name: &str, role: &str) -> bool {
 /// Returns whether `name` may grant `role` to anybody and revoke it.
 ///
 /// A role outside [`ADMIN`] needs the `ADMIN OPTION` or must be the creator, directly or through a membership. It could
-/// grant `role` to itself, so it must also have everything outside SQL to which `role` leads.
+/// grant `role` to itself, so it must also have everything outside SQL to which `role` leads, and `REPLICATION` if
+/// that does.
 pub(super) fn administers(roles: &Roles, name: &str, role: &str) -> bool {
     if is_member(roles, name, ADMIN) {
         return true;
@@ -251,6 +259,10 @@ pub(super) fn administers(roles: &Roles, name: &str, role: &str) -> bool {
     let Some(target) = roles.get(role) else { return false };
     let has_option = |holder: &str| roles[holder].admin_of.contains(role) || target.creator.as_deref() == Some(holder);
     if !with_memberships(roles, name).into_iter().any(has_option) {
+        return false;
+    }
+    let replicates = |name| roles.get(name).is_some_and(|role| role.replicates);
+    if !replicates(name) && with_memberships(roles, role).into_iter().any(replicates) {
         return false;
     }
     let (own, gained) = (Privileges::of(roles, name), Privileges::of_all(roles, role, &with_memberships(roles, role)));

@@ -120,6 +120,9 @@ impl Statement {
             {
                 check(false, "give the attribute CREATEDB to role", name)
             }
+            Change::SetAttribute { name, attribute: Attribute::Replicates(true), .. } => {
+                check(false, "give the attribute REPLICATION to role", name)
+            }
             Change::SetPassword { user: name, .. } | Change::SetAttribute { name, .. } => {
                 check(manages(roles, own, name), "alter role", name)
             }

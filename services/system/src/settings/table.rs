@@ -157,7 +157,11 @@ settings! {
     /// Whether cold neighbouring ranges are merged if together they are smaller than a quarter of `range.max_size`.
     "range.merge_enabled" => merge_enabled: bool = true, None;
 
-    /// How far a continuous backup may lag before it fails, and no longer holds back garbage collection.
+    /// Maximum number of replication slots. A PostgreSQL subscriber needs one, and two more while it copies tables.
+    "slots.max_count" => slots_max_count: u32 = 16, Some(0..=256);
+
+    /// How far a continuous backup or a replication slot may lag before it is lost, and no longer holds back garbage
+    /// collection.
     "slots.max_lag" => slots_max_lag: Duration = days(1), Some(Duration::from_secs(30)..=days(30));
 
     /// The amount of snapshot data per second that each node sends, and receives, at most to move and repair replicas.

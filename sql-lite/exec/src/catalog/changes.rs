@@ -95,8 +95,12 @@ impl Changes {
         } else {
             Impact::Nobody
         };
-        // Stored defaults have no readers to wait for, and a lock against readers keeps the window open.
-        let of_removal = if matches!(old, Descriptor::Defaults(_)) { Impact::SchemaChanges } else { Impact::Everyone };
+        // These have no readers to wait for, and a lock against readers keeps the window open.
+        let of_removal = if matches!(old, Descriptor::Defaults(_) | Descriptor::Publication(_)) {
+            Impact::SchemaChanges
+        } else {
+            Impact::Everyone
+        };
         self.snapshot.get(id).map_or(of_removal, |new| impact_of_change(old, new.clone())).max(min_impact)
     }
 
@@ -301,6 +305,7 @@ fn has_taken_name(descriptor: &Descriptor, snapshot: &Snapshot) -> bool {
     let (parent, name) = (descriptor.header().parent, &descriptor.header().name);
     match descriptor {
         Descriptor::Extension(_) => snapshot.lookup_extension(parent, name).is_some(),
+        Descriptor::Publication(_) => snapshot.lookup_publication(parent, name).is_some(),
         Descriptor::Type(_) => snapshot.lookup_type(parent, name).is_some() || snapshot.has_row_type(parent, name),
         Descriptor::Table(_) | Descriptor::View(_) if snapshot.lookup_type(parent, name).is_some() => true,
         _ => names(descriptor).iter().any(|name| snapshot.lookup(parent, name).is_some()),
@@ -330,6 +335,7 @@ fn impact_of_change(old: &Descriptor, mut new: Descriptor) -> Impact {
         (Descriptor::Database(_) | Descriptor::Schema(_) | Descriptor::Defaults(_) | Descriptor::Extension(_), _) => {
             Impact::SchemaChanges
         }
+        (Descriptor::Publication(_), _) => Impact::SchemaChanges,
         // A value of an enum carries what its readers need. A new constraint of a domain scans the tables concerned.
         (Descriptor::Type(_), _) => Impact::SchemaChanges,
         (_, new) if new == *old => Impact::SchemaChanges,

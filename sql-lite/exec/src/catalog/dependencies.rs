@@ -67,6 +67,7 @@ fn dependencies(descriptor: &Descriptor) -> BTreeSet<(Oid, Option<ColumnId>)> {
             found.extend(table.expressions().flat_map(StoredExpr::relations).map(|relation| (relation, None)));
         }
         Descriptor::Extension(extension) => found.extend([(extension.schema, None), (extension.header.parent, None)]),
+        Descriptor::Publication(publication) => found.extend([(publication.header.parent, None)]),
         Descriptor::View(view) => {
             for source in &view.sources {
                 found.insert((source.relation, None));

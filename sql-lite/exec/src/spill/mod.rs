@@ -28,7 +28,7 @@ mod tests;
 
 pub use self::changes::BacklogSorter;
 pub(crate) use self::memory::Allowance;
-pub(crate) use self::merge::Sorted;
+pub use self::merge::Sorted;
 pub use self::rows::{RowReader, RowStore};
 pub(crate) use self::set::KeySet;
 pub(crate) use self::sorted_rows::SortedRows;

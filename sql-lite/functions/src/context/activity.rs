@@ -14,11 +14,14 @@ pub struct ActivityQuery {
     pub statements: bool,
     /// The counts of scans.
     pub scans: bool,
+    /// The replication slots. The statement reads them itself.
+    #[serde(skip)]
+    pub slots: bool,
 }
 
 impl ActivityQuery {
     /// Selects only the sessions.
-    pub const SESSIONS: Self = Self { sessions: true, transactions: 0, statements: false, scans: false };
+    pub const SESSIONS: Self = Self { sessions: true, transactions: 0, statements: false, scans: false, slots: false };
 
     /// Adds what the built-in view or function with this name shows.
     pub fn add_for(&mut self, name: &str) {
@@ -26,6 +29,8 @@ impl ActivityQuery {
             "locks" | "blocking_pids" | "stat_activity" | "stat_ssl" | "stat_gssapi" | "stat_get_activity" => {
                 self.sessions = true;
             }
+            "stat_replication" | "stat_get_wal_senders" => self.sessions = true,
+            "replication_slots" | "get_replication_slots" => (self.sessions, self.slots) = (true, true),
             "stat_user_tables" | "stat_all_tables" | "stat_user_indexes" | "stat_all_indexes" | "stat_get_numscans" => {
                 self.scans = true;
             }
@@ -42,6 +47,7 @@ impl ActivityQuery {
         self.transactions = self.transactions.max(other.transactions);
         self.statements |= other.statements;
         self.scans |= other.scans;
+        self.slots |= other.slots;
     }
 
     /// Returns whether the result of this query has all parts of `other`.

@@ -120,6 +120,13 @@ pub enum SessionTable {
     /// `pg_stat_progress_bulk`: pid, datid, datname, relid, index_relid, command, phase, tuples_done, tuples_total,
     /// entries_done, entries_total, bytes_processed.
     Progress,
+    /// `pg_replication_slots`: slot_name, plugin, slot_type, datoid, database, active, active_pid, restart_lsn,
+    /// confirmed_flush_lsn, wal_status.
+    Slots,
+    /// `pg_stat_replication`: pid, usesysid, usename, application_name. For a visible session also: client_addr,
+    /// client_port, backend_start, state, sync_priority, sync_state, sent_lsn, write_lsn, flush_lsn, replay_lsn,
+    /// reply_time.
+    Streams,
 }
 
 /// A row of a virtual table, with the name of each column.

@@ -71,6 +71,7 @@ fn with_variants() -> impl Iterator<Item = &'static Function> {
         catalog::control::FUNCTIONS,
         catalog::objects::FUNCTIONS,
         catalog::privileges::FUNCTIONS,
+        catalog::replication::FUNCTIONS,
         catalog::server::FUNCTIONS,
         catalog::server::MISSING_COUNTERS,
         catalog::views::FUNCTIONS,
@@ -266,6 +267,12 @@ pub enum Effect {
         is_xid8: bool,
     },
     ExportSnapshot,
+    /// `pg_create_logical_replication_slot`.
+    CreateSlot,
+    DropSlot,
+    AdvanceSlot,
+    /// `pg_current_wal_lsn` and its variants.
+    CurrentLsn,
 }
 
 impl Effect {
@@ -277,6 +284,9 @@ impl Effect {
                 | Self::AdvisoryUnlock { .. }
                 | Self::CancelBackend
                 | Self::TerminateBackend
+                | Self::CreateSlot
+                | Self::DropSlot
+                | Self::AdvanceSlot
         )
     }
 }

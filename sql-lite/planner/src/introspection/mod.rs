@@ -25,6 +25,7 @@ mod names;
 mod objects;
 mod oid_aliases;
 mod relations;
+mod replication;
 mod roles;
 mod statistics;
 mod tables;

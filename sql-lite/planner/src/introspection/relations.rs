@@ -317,7 +317,10 @@ pub(super) fn pg_description(classes: &[Class<'_>], env: &Environment) -> Result
     let installed = classes.iter().filter(|class| class.id() == definitions::PG_EXTENSION);
     let extensions =
         installed.flat_map(|class| env.snapshot.extensions(env.database).map(|it| (class.id(), it.header.id)));
-    let schemas = schemas.chain(extensions);
+    let published = classes.iter().filter(|class| class.id() == definitions::PG_PUBLICATION);
+    let publications =
+        published.flat_map(|class| env.snapshot.publications(env.database).map(|it| (class.id(), it.header.id)));
+    let schemas = schemas.chain(extensions).chain(publications);
     let objects = schemas.chain(relations(classes).map(|relation| (PG_CLASS, relation.id())));
     let of_objects = objects.filter_map(|(catalog, id)| {
         Some(row! { objoid: id, classoid: catalog, description: definitions::comment(id, env)?.1 })

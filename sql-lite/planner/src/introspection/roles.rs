@@ -25,7 +25,7 @@ fn role_row(name: &str, role: &Role, env: &Environment) -> Row {
         oid: role_oid(name), rolname: name, rolsuper: is_admin, rolinherit: !role.no_inherit,
         rolcreaterole: is_admin || role.creates_roles, rolcreatedb: is_admin || role.creates_databases,
         rolcanlogin: role.login, rolconnlimit: role.connection_limit.map_or(-1, i64::from),
-        rolvaliduntil: valid_until(role),
+        rolvaliduntil: valid_until(role), rolreplication: env.roles.may_replicate(name),
     }
 }
 
@@ -63,7 +63,7 @@ fn users(env: &Environment, password: Option<&str>) -> Result<Vec<Row>> {
             row! {
                 usename: name, usesysid: role_oid(name), usecreatedb: is_admin || role.creates_databases,
                 usesuper: is_admin, passwd: password, valuntil: valid_until(role),
-                useconfig: role_settings(name, role, env),
+                useconfig: role_settings(name, role, env), userepl: env.roles.may_replicate(name),
             }
         })
     })

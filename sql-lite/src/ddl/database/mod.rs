@@ -69,7 +69,8 @@ fn check_template_is_empty(editor: &Editor<'_>) -> Result<()> {
     let mut schemas = snapshot.children(template).filter(|schema| !schema.is_temporary());
     let public = snapshot.lookup(template, "public");
     let has_objects = schemas.any(|schema| Some(schema) != public || snapshot.children(schema).next().is_some());
-    if has_objects || snapshot.extensions(template).next().is_some() {
+    if has_objects || snapshot.extensions(template).next().is_some() || snapshot.publications(template).next().is_some()
+    {
         return Err(SqlError::unsupported(format_args!("copying the objects of database {TEMPLATE_DATABASE}"))
             .with_hint("Use TEMPLATE template0, or drop the objects."));
     }
@@ -120,6 +121,7 @@ pub(super) async fn drop(editor: &mut Editor<'_>, statement: &DropdbStmt) -> Res
     let contents = snapshot.children(id).flat_map(|schema| snapshot.children(schema).chain([schema]));
     let descriptors: Vec<Oid> = contents
         .chain(snapshot.extensions(id).map(|it| it.header.id))
+        .chain(snapshot.publications(id).map(|it| it.header.id))
         .chain([id])
         .filter(|id| snapshot.get(*id).is_some())
         .collect();

@@ -34,7 +34,10 @@ pub(super) fn apply(editor: &mut Editor<'_>, id: Oid, command: &AlterTableCmd) -
     let (kind, snapshot) = (command.subtype(), editor.snapshot().clone());
     match (kind, snapshot.relation(id).ok_or_else(tree::malformed)?) {
         (Kind::AtSetTableSpace, _) => tree::reject(&[(command.name != "pg_default", "a tablespace")]),
-        (Kind::AtSetLogged | Kind::AtSetUnLogged, Relation::Table(_) | Relation::Sequence(_)) => {
+        (Kind::AtSetLogged | Kind::AtSetUnLogged, relation @ (Relation::Table(_) | Relation::Sequence(_))) => {
+            if let (Kind::AtSetUnLogged, Relation::Table(table)) = (kind, relation) {
+                crate::ddl::publication::check_unlisted(editor, table)?;
+            }
             set_unlogged(editor, id, kind == Kind::AtSetUnLogged)
         }
         (Kind::AtSetStatistics, Relation::Index(table, index)) => {

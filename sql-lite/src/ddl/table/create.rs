@@ -99,6 +99,7 @@ async fn begin_table(editor: &mut Editor<'_>, header: Header, annotations: Table
         row_id_offset,
         loaded_over,
         loaded_after: None,
+        history: flotilla_sql_types::schema::RowHistory::default(),
         annotations,
     };
     editor.put_table(table);

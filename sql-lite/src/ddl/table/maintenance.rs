@@ -15,7 +15,9 @@ use crate::ddl::tree::{self, nodes};
 pub(in crate::ddl) async fn truncate(editor: &mut Editor<'_>, statement: &TruncateStmt) -> Result<()> {
     for id in truncated_tables(editor, statement)? {
         editor.check_privilege(id, Privilege::Truncate)?;
-        rewrite::replace_storage(editor, Arc::unwrap_or_clone(editor.table(id)?)).await?;
+        let mut table = Arc::unwrap_or_clone(editor.table(id)?);
+        table.history.truncations += u64::from(rewrite::records_history(editor, &table));
+        rewrite::replace_storage(editor, table).await?;
         if statement.restart_seqs {
             for owned in sequence::owned_by(editor.snapshot(), id, None) {
                 sequence::restart(editor, owned).await?;

@@ -12,12 +12,13 @@ use std::sync::Arc;
 use flotilla_sql_exec::catalog::LockMode;
 use flotilla_sql_exec::exec::ExecContext;
 use flotilla_sql_exec::exec::write::{BulkLoader, ParentCheck, check_region};
-use flotilla_sql_functions::context::Progress;
+use flotilla_sql_functions::context::{Environment, Progress};
 use flotilla_sql_planner::bind::bind_table;
 use flotilla_sql_planner::plan::{BoundTable, Expr};
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{Column, ColumnId, ForeignKey, Fragment, Index, IndexState, Oid, Table};
-use flotilla_sql_types::value::Datum;
+use flotilla_sql_types::value::{Datum, Type, to_text};
+use flotilla_types::ClusterVersion;
 
 use crate::ddl::editor::Editor;
 use crate::ddl::jobs::index_build::as_build_error;
@@ -179,6 +180,11 @@ pub(in crate::ddl) async fn replace_storage(editor: &mut Editor<'_>, mut table: 
     Ok(editor.put_table(table))
 }
 
+/// Returns whether `Table::history` is kept for `table`.
+pub(super) fn records_history(editor: &Editor<'_>, table: &Table) -> bool {
+    !table.header.id.is_temporary() && editor.txn().router().cluster_version() >= ClusterVersion::V0_2
+}
+
 /// Replaces the descriptor `old` by `new`, and copies the rows to new storage. Added columns get their defaults. For
 /// `ALTER COLUMN TYPE`, `conversions` gives each column and the expression that computes it from the old row.
 pub(super) async fn rewrite(
@@ -197,9 +203,16 @@ pub(super) async fn rewrite(
     let (sources, mut scan) = (sources(old, &target, conversions), scan_columns(editor, old, &|_| true)?);
     let needs_row_ids = old.has_primary_key() && !new.has_primary_key();
     let (mut row_ids, mut block_size) = (0..0_i64, 1);
+    let compared = conversions.iter().filter(|_| records_history(editor, old));
+    let compared = compared.map(|(id, _)| Ok([old.position(*id)?, new.position(*id)?])).collect::<Result<Vec<_>>>()?;
+    let mut alters_values = false;
     let mut loader = BulkLoader::new(Arc::clone(&target), (0..new.indexes.len()).collect(), context.clone());
     while let Some((_, old_row)) = scan.next().await? {
         let mut row = convert(&sources, old_row, context).await?;
+        for &[from, to] in &compared {
+            let values = [(&old_row[from], old.columns[from].ty), (&row[to], new.columns[to].ty)];
+            alters_values = alters_values || !is_same_value(values, &context.env)?;
+        }
         if needs_row_ids && row_ids.is_empty() {
             block_size = ROW_IDS_MAX.min(block_size * 8);
             let block = context.catalog.catalog().allocate_row_ids(block_size, context.txn().deadline()).await?;
@@ -221,7 +234,19 @@ pub(super) async fn rewrite(
         loader.add(&row).await.map_err(as_build_error)?;
     }
     drop(scan);
-    loader.finish().await.map_err(as_build_error)
+    loader.finish().await.map_err(as_build_error)?;
+    if alters_values {
+        editor.edit_table(new.header.id, |table| table.history.conversions += 1)?;
+    }
+    Ok(())
+}
+
+/// Returns whether a conversion has kept a value, as far as its text tells.
+fn is_same_value([(old, from), (new, to)]: [(&Datum, Type); 2], env: &Environment) -> Result<bool> {
+    match (old, new) {
+        (Datum::Null, _) | (_, Datum::Null) | (Datum::Int(_), Datum::Int(_)) => Ok(old == new),
+        _ => Ok(to_text(old, from, env)? == to_text(new, to, env)?),
+    }
 }
 
 /// Where the value of a column of a rewritten row comes from.

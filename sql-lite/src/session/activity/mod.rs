@@ -24,6 +24,7 @@ use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::Oid;
 use flotilla_sql_types::value::Datum;
 use flotilla_system::auth::READ_ALL_STATS;
+use flotilla_system::slots;
 use flotilla_types::{Account, LockWait, NodeId, TxnId};
 use futures::lock::Mutex as AsyncMutex;
 use parking_lot::Mutex;
@@ -98,6 +99,12 @@ impl ClusterActivity {
     #[must_use]
     pub fn session(&self, process_id: i32) -> Option<&SessionStatus> {
         self.sessions.binary_search_by_key(&process_id, |it| it.process_id).ok().map(|at| &self.sessions[at])
+    }
+
+    /// Returns the process id of the session that streams the replication slot `slot`, if one does.
+    pub(super) fn reader_of(&self, slot: &str) -> Option<i32> {
+        let is_reader = |session: &&SessionStatus| session.stream.as_ref().is_some_and(|stream| stream.slot == slot);
+        self.sessions.iter().find(is_reader).map(|session| session.process_id)
     }
 
     /// Estimates the memory of the parts that SQL views read, in bytes.
@@ -195,6 +202,10 @@ impl Shared {
     pub(super) async fn collect_for_statement(&self, mut query: ActivityQuery) -> Result<()> {
         // A portal of an earlier statement may still read the other parts.
         self.activity.lock().collection.take().into_iter().for_each(|(earlier, _)| query.add(earlier.query));
+        if query.slots {
+            let slots = slots::list(&self.node.router, self.node.deadline()).await?;
+            self.activity.lock().slots = slots;
+        }
         let collection = self.node.collect(query, Duration::ZERO).await;
         if !collection.activity.missing.is_empty() {
             let warning = error!(WARNING, "the result is incomplete, because some nodes or gateways did not respond");
@@ -235,6 +246,11 @@ impl Shared {
             SessionTable::Encryption => {
                 sessions.filter(|it| is_visible(it)).map(SessionStatus::encryption_row).collect()
             }
+            SessionTable::Slots => {
+                let slots = self.activity.lock().slots.clone();
+                flotilla_sql_replication::slot_rows(&slots, env, |slot| collection.activity.reader_of(slot))
+            }
+            SessionTable::Streams => sessions.filter_map(|it| it.stream_row(is_visible(it))).collect(),
             SessionTable::Progress => {
                 sessions.filter(|it| is_visible(it)).filter_map(|it| it.progress_row(snapshot)).collect()
             }

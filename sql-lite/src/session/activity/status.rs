@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use flotilla_sql_exec::catalog::LockStatus;
 use flotilla_sql_functions::context::Progress;
+use flotilla_sql_replication::StreamStatus;
 use flotilla_sql_types::schema::{Oid, Snapshot, role_oid};
 use flotilla_sql_types::value::{Datum, Inet, NAME_BYTES_MAX, truncate};
 use flotilla_types::stable_hash;
@@ -44,6 +45,8 @@ pub struct SessionStatus {
     pub(super) held: Vec<LockStatus>,
     pub(super) awaited: Option<LockStatus>,
     pub(super) progress: Option<ProgressStatus>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) stream: Option<StreamStatus>,
 }
 
 /// A [`Progress`] in the form in which it is sent.
@@ -95,6 +98,7 @@ impl Shared {
             held,
             awaited,
             progress: activity.running_progress().map(Into::into),
+            stream: activity.stream.upgrade().map(|status| status.lock().clone()),
         }
     }
 }
@@ -138,22 +142,39 @@ impl SessionStatus {
             let (wait_type, wait) = lock.or((!self.is_active()).then_some(("Client", "ClientRead"))).unzip();
             let times = [Some(self.start_time), self.transaction_time, self.statement_time, Some(self.state_time)];
             row.extend(times.map(|time| time.map_or(Datum::Null, Datum::Timestamp)));
+            row.extend(self.client_columns());
             row.extend([
-                self.client.map(|socket| Inet::from(socket.ip())).into(),
-                self.client.map(|socket| i32::from(socket.port())).into(),
                 wait_type.into(),
                 wait.into(),
                 self.state.as_str().into(),
-                "client backend".into(),
+                if self.stream.is_some() { "walsender" } else { "client backend" }.into(),
             ]);
         }
         row
+    }
+
+    /// Returns `client_addr` and `client_port`.
+    fn client_columns(&self) -> [Datum; 2] {
+        [self.client.map(|socket| Inet::from(socket.ip())).into(), self.client.map(|it| i32::from(it.port())).into()]
     }
 
     /// Returns the row for `SessionTable::Encryption`.
     pub(super) fn encryption_row(&self) -> Vec<Datum> {
         let (version, cipher) = self.tls.as_ref().map(|(version, cipher)| (version.as_str(), cipher.as_str())).unzip();
         vec![self.process_id.into(), self.tls.is_some().into(), version.into(), cipher.into()]
+    }
+
+    /// Returns the row for `SessionTable::Streams`, if the session runs a replication stream.
+    pub(super) fn stream_row(&self, is_visible: bool) -> Option<Vec<Datum>> {
+        let (stream, user) = (self.stream.as_ref()?, self.user.as_str());
+        let mut row =
+            vec![self.process_id.into(), role_oid(user).into(), user.into(), self.application.as_str().into()];
+        if is_visible {
+            row.extend(self.client_columns());
+            row.extend([Datum::Timestamp(self.start_time), "streaming".into(), 0.into(), "async".into()]);
+            row.extend(stream.columns());
+        }
+        Some(row)
     }
 
     /// Returns the row for `SessionTable::Progress`, if the running statement has any.

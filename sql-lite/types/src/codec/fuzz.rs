@@ -145,6 +145,7 @@ pub fn table(order_bits: u8) -> Table {
         row_id_offset: 0,
         loaded_over: None,
         loaded_after: None,
+        history: crate::schema::RowHistory::default(),
         annotations: crate::schema::TableAnnotations::default(),
         homing: None,
         locality: crate::schema::TableLocality::default(),

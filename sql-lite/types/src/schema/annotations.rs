@@ -1,6 +1,6 @@
 //! The properties of relations that choose among PostgreSQL's ways of storing and replicating rows.
 //!
-//! None of them changes how Flotilla reads or writes rows. They are stored so that the catalogs report them, and a
+//! Apart from logical replication, none of them has an effect. They are stored so that the catalogs report them, and a
 //! schema that was restored from a dump is dumped again with them.
 
 use serde::{Deserialize, Serialize};

@@ -12,6 +12,7 @@ mod locale;
 mod locality;
 mod names;
 mod objects;
+mod publication;
 mod reads;
 mod size;
 mod snapshot;
@@ -35,6 +36,7 @@ pub use self::objects::{
     Database, Descriptor, Epochs, Header, Oid, Schema, Sequence, SequenceOwner, StorageId, View, ViewColumn,
     ViewLiterals, ViewSource,
 };
+pub use self::publication::{Actions, Publication, RowHistory};
 pub use self::reads::Reads;
 pub use self::snapshot::{DEFAULT_DATABASE, DescriptorCharge, Relation, Snapshot, SnapshotIdentity, TEMPLATE_DATABASE};
 pub use self::statistics::{

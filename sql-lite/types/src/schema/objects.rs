@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::acl::{Acl, AclItem, AclKind, DATABASE_OWNER_ROLE, Grants, PUBLIC_ROLE, Privilege, Privileges};
 use super::annotations::{StorageParameters, is_default};
 use super::defaults::Defaults;
-use super::{ColumnId, DeclaredType, DomainUse, Extension, Locale, Regions, Table, UserType, ViewType};
+use super::{ColumnId, DeclaredType, DomainUse, Extension, Locale, Publication, Regions, Table, UserType, ViewType};
 use crate::error::{SqlError, error};
 use crate::value::{Datum, Type, parse_bool};
 
@@ -277,6 +277,7 @@ pub enum Descriptor {
     Sequence(Arc<Sequence>),
     Type(Arc<UserType>),
     Extension(Arc<Extension>),
+    Publication(Arc<Publication>),
 }
 
 impl Descriptor {
@@ -290,6 +291,7 @@ impl Descriptor {
             Self::Sequence(sequence) => &sequence.header,
             Self::Type(user_type) => &user_type.header,
             Self::Extension(extension) => &extension.header,
+            Self::Publication(publication) => &publication.header,
         }
     }
 
@@ -304,6 +306,7 @@ impl Descriptor {
             Self::Sequence(sequence) => &mut Arc::make_mut(sequence).header,
             Self::Type(user_type) => &mut Arc::make_mut(user_type).header,
             Self::Extension(extension) => &mut Arc::make_mut(extension).header,
+            Self::Publication(publication) => &mut Arc::make_mut(publication).header,
         }
     }
 
@@ -337,7 +340,7 @@ impl Descriptor {
             Self::Table(_) | Self::View(_) => AclKind::Table,
             Self::Sequence(_) => AclKind::Sequence,
             Self::Type(_) => AclKind::Type,
-            Self::Defaults(_) | Self::Extension(_) => return None,
+            Self::Defaults(_) | Self::Extension(_) | Self::Publication(_) => return None,
         })
     }
 
@@ -348,6 +351,7 @@ impl Descriptor {
             Self::Schema(_) => "schema",
             Self::Defaults(_) => "defaults",
             Self::Extension(_) => "extension",
+            Self::Publication(_) => "publication",
             Self::Table(_) => "table",
             Self::View(_) => "view",
             Self::Sequence(_) => "sequence",

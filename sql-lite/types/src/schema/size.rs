@@ -16,6 +16,7 @@ impl Descriptor {
             Self::View(view) => view_bytes(view),
             Self::Defaults(row) => row.settings.iter().map(|(name, value)| PART_BYTES + name.len() + value.len()).sum(),
             Self::Type(user_type) => type_bytes(user_type),
+            Self::Publication(publication) => publication.members.as_ref().map_or(0, |it| it.len() * PART_BYTES / 4),
             Self::Database(_) | Self::Schema(_) | Self::Extension(_) | Self::Sequence(_) => 0,
         };
         (4 + grants.items().count()) * PART_BYTES + text_bytes(comment.as_deref()) + contents

@@ -12,7 +12,7 @@ use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use super::reads::{Read, ReadLog};
 use super::{
     Acl, AclKind, Check, ColumnDefault, Database, Descriptor, Domain, Extension, ForeignKey, Header, Index, Locale,
-    Oid, Regions, Schema, Sequence, StoredExpr, Table, UserType, View, quote_identifier,
+    Oid, Publication, Regions, Schema, Sequence, StoredExpr, Table, UserType, View, quote_identifier,
 };
 
 /// The database that a new cluster has.
@@ -85,6 +85,8 @@ fn constraints(table: &Table) -> impl Iterator<Item = (Oid, &str)> {
 const TYPE_SUFFIX: char = '\0';
 /// Follows the name of an extension among the names in its database, because a schema may have the same name.
 const EXTENSION_SUFFIX: &str = "\0extension";
+/// Precedes the name of a publication among the names in its database. No name of a schema can start like this.
+const PUBLICATION_PREFIX: &str = "\0publication ";
 
 /// Returns the name under which a descriptor is listed in its parent.
 fn entry_name(descriptor: &Descriptor) -> String {
@@ -92,6 +94,7 @@ fn entry_name(descriptor: &Descriptor) -> String {
     match descriptor {
         Descriptor::Type(_) => format!("{name}{TYPE_SUFFIX}"),
         Descriptor::Extension(_) => format!("{name}{EXTENSION_SUFFIX}"),
+        Descriptor::Publication(_) => format!("{PUBLICATION_PREFIX}{name}"),
         _ => name.clone(),
     }
 }
@@ -112,7 +115,9 @@ fn named_relations(descriptor: &Descriptor) -> Vec<Oid> {
         Descriptor::Extension(extension) => vec![extension.schema],
         Descriptor::View(view) => view.sources.iter().map(|source| source.relation).collect(),
         Descriptor::Sequence(sequence) => sequence.owned_by.iter().map(|owner| owner.table).collect(),
-        Descriptor::Database(_) | Descriptor::Schema(_) | Descriptor::Defaults(_) => Vec::new(),
+        Descriptor::Database(_) | Descriptor::Schema(_) | Descriptor::Defaults(_) | Descriptor::Publication(_) => {
+            Vec::new()
+        }
     }
 }
 
@@ -433,7 +438,8 @@ impl Snapshot {
         self.record(|| Read::Listing);
         let from = self.0.names.range((parent, prefix.to_owned())..);
         let entries = from.take_while(move |((other, name), _)| *other == parent && name.starts_with(prefix));
-        entries.filter(|((_, name), _)| !name.ends_with(EXTENSION_SUFFIX)).map(|(_, id)| *id)
+        let is_child = |name: &str| !name.ends_with(EXTENSION_SUFFIX) && !name.starts_with(PUBLICATION_PREFIX);
+        entries.filter(move |((_, name), _)| is_child(name)).map(|(_, id)| *id)
     }
 
     /// Returns the extension called `name`, if it is installed in `database`.
@@ -450,6 +456,23 @@ impl Snapshot {
         self.record(|| Read::Listing);
         let entries = self.0.names.range((database, String::new())..).take_while(move |((it, _), _)| *it == database);
         entries.filter_map(|(_, id)| self.extension(*id))
+    }
+
+    /// Returns the publication called `name` in `database`.
+    pub fn lookup_publication(&self, database: Oid, name: &str) -> Option<&Arc<Publication>> {
+        self.publication(self.lookup(database, &format!("{PUBLICATION_PREFIX}{name}"))?)
+    }
+
+    fn publication(&self, id: Oid) -> Option<&Arc<Publication>> {
+        if let Descriptor::Publication(publication) = self.get(id)? { Some(publication) } else { None }
+    }
+
+    /// Returns the publications of `database` in the order of their names. They are not among its [`Self::children`].
+    pub fn publications(&self, database: Oid) -> impl Iterator<Item = &Arc<Publication>> {
+        self.record(|| Read::Listing);
+        let from = self.0.names.range((database, PUBLICATION_PREFIX.to_owned())..);
+        let entries = from.take_while(move |((it, name), _)| *it == database && name.starts_with(PUBLICATION_PREFIX));
+        entries.filter_map(|(_, id)| self.publication(*id))
     }
 
     /// Returns the name of the schema that has the functions of the extension `id`.
@@ -491,6 +514,7 @@ impl Snapshot {
                 | Descriptor::Schema(_)
                 | Descriptor::Defaults(_)
                 | Descriptor::Extension(_)
+                | Descriptor::Publication(_)
                 | Descriptor::Type(_),
             ) => None,
             None => {

@@ -6,7 +6,7 @@ use flotilla_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::annotations::{ColumnAnnotations, IndexAnnotations, TableAnnotations, is_default};
-use super::{DeclaredType, DomainUse, Header, Oid, StorageId, StoredExpr, TableLocality};
+use super::{DeclaredType, DomainUse, Header, Oid, RowHistory, StorageId, StoredExpr, TableLocality};
 use crate::error::{Result, SqlError};
 use crate::value::Type;
 
@@ -45,6 +45,8 @@ pub struct Table {
     /// operation. They are all above this timestamp. The commit of a schema change sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loaded_after: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history: RowHistory,
     /// Anything but the default needs a database with regions.
     #[serde(default, skip_serializing_if = "TableLocality::is_default")]
     pub locality: TableLocality,

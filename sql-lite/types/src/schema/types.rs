@@ -203,6 +203,7 @@ impl Domain {
             row_id_offset: 0,
             loaded_over: None,
             loaded_after: None,
+            history: super::RowHistory::default(),
             locality: TableLocality::default(),
             homing: None,
             annotations: TableAnnotations::default(),

@@ -44,7 +44,7 @@ pub(super) const RUNNER: RunnerConfig = RunnerConfig {
     owner_failures_max: u32::MAX,
 };
 /// A seed that selects a GC TTL of eight seconds.
-pub(super) const SHORT_GC_TTL: u64 = 4;
+pub(crate) const SHORT_GC_TTL: u64 = 4;
 /// The prefix of the keys that [`BackupCluster::fill`] writes.
 pub(super) const DATA: &str = "data/";
 /// Part of the error for a restore of a span that is empty in the backup.
@@ -125,7 +125,7 @@ impl BackupNode {
     }
 }
 
-pub(super) struct BackupCluster {
+pub(crate) struct BackupCluster {
     scenario: Scenario,
     pub(super) storage: MemoryStorage,
     /// What the requests of this harness name.
@@ -186,13 +186,13 @@ impl BackupCluster {
     }
 
     /// Runs the cluster for `time`, and then starts the services of the stores that have restarted.
-    pub(super) fn advance(&mut self, time: Duration) {
+    pub(crate) fn advance(&mut self, time: Duration) {
         self.run_for(time);
         self.start_services();
     }
 
     /// Crashes a store, unless it is down, and restarts it after `down`.
-    pub(super) fn kill(&mut self, store: u64, down: Duration) {
+    pub(crate) fn kill(&mut self, store: u64, down: Duration) {
         if self.nodes.remove(&store).is_some() {
             self.crash(store, down);
         }
@@ -209,13 +209,18 @@ impl BackupCluster {
         self.nodes.range(..GATEWAY).for_each(|(_, node)| node.jobs.set_adopting(adopting));
     }
 
+    /// Returns the SQL engine of a store, unless it is down.
+    pub(crate) fn engine(&self, store: u64) -> Option<Engine> {
+        self.nodes.get(&store).map(|node| node.engine.clone())
+    }
+
     pub(super) fn node(&self, store: u64) -> BackupNode {
         self.nodes[&store].clone()
     }
 
     /// Calls [`Scenario::ok`]. Through `DerefMut`, the argument could not borrow `self`.
     #[track_caller]
-    pub(super) fn ok<T, E: Debug>(&mut self, future: impl Future<Output = Result<T, E>>) -> T {
+    pub(crate) fn ok<T, E: Debug>(&mut self, future: impl Future<Output = Result<T, E>>) -> T {
         self.scenario.ok(future)
     }
 
@@ -252,13 +257,13 @@ impl BackupCluster {
     }
 
     /// Returns the owners of all protected timestamps.
-    pub(super) fn protections(&mut self) -> Vec<String> {
+    pub(crate) fn protections(&mut self) -> Vec<String> {
         let protections = self.ok(self.router().protections(self.deadline()));
         protections.list.into_iter().map(|protection| protection.owner).collect()
     }
 
     #[track_caller]
-    pub(super) fn wait_until(&mut self, mut condition: impl FnMut(&mut Self) -> bool) {
+    pub(crate) fn wait_until(&mut self, mut condition: impl FnMut(&mut Self) -> bool) {
         let limit = self.now() + JOB_TIMEOUT;
         while !condition(self) {
             if self.now() > limit {
@@ -303,12 +308,12 @@ impl BackupCluster {
 
     /// Runs SQL as `root`, and returns the rows with spaces between the values. Needs [`flotilla_sim::with_stack`].
     #[track_caller]
-    pub(super) fn sql(&mut self, sql: &str) -> Vec<String> {
+    pub(crate) fn sql(&mut self, sql: &str) -> Vec<String> {
         self.try_sql(sql).unwrap()
     }
 
     /// Works like [`Self::sql`], but returns the error of a statement that fails.
-    pub(super) fn try_sql(&mut self, sql: &str) -> Result<Vec<String>, SqlError> {
+    pub(crate) fn try_sql(&mut self, sql: &str) -> Result<Vec<String>, SqlError> {
         let (user, database) = ("root".to_owned(), "flotilla".to_owned());
         let (engine, mut client) = (self.node(GATEWAY).engine, Recorder::default());
         let mut session = self.ok(engine.connect(ConnectOptions { user, database, ..ConnectOptions::default() }));

@@ -2,7 +2,7 @@
 
 mod conflicts;
 mod contents;
-mod continuous;
+pub(crate) mod continuous;
 mod damage;
 mod distribution;
 mod encryption;

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_kv::KeyWrite;
 use flotilla_sql_types::codec::storage_of;
-use flotilla_sql_types::error::{Result, SqlError};
-use flotilla_sql_types::schema::Table;
+use flotilla_sql_types::error::{Result, SqlError, error};
+use flotilla_sql_types::schema::{ReplicaIdentity, Table};
 use flotilla_types::{ByteBlocks, Key};
 use futures::future::BoxFuture;
 use smallvec::SmallVec;
@@ -73,6 +73,9 @@ impl Writer {
         let table = &change.target.table;
         if self.tables.iter().all(|other| other.header.id != table.header.id) {
             self.tables.push(Arc::clone(table));
+        }
+        if change.old.is_some() && table.identity_index().is_none() {
+            check_can_publish(table, change.new.is_some(), context)?;
         }
         context.catalog.count_changed_rows(table.header.id, 1);
         self.batch.add(change, &context.env)
@@ -208,6 +211,24 @@ impl Writer {
             txn.show_writes().await
         })
     }
+}
+
+/// Fails with SQLSTATE 55000 if a publication has an update or a deletion in `table`, which has no identity index, and
+/// a subscriber could not tell which row it concerns.
+fn check_can_publish(table: &Table, is_update: bool, context: &ExecContext) -> Result<()> {
+    let mut publications = context.env.snapshot.publications(context.env.database);
+    if table.annotations.replica_identity == ReplicaIdentity::Full
+        || !publications.any(|it| it.contains(table) && if is_update { it.actions.update } else { it.actions.delete })
+    {
+        return Ok(());
+    }
+    let (verb, changes, doing) =
+        if is_update { ("update", "updates", "updating") } else { ("delete from", "deletes", "deleting from") };
+    let name = &table.header.name;
+    let message =
+        format!("cannot {verb} table \"{name}\" because it does not have a replica identity and publishes {changes}");
+    Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "{message}")
+        .with_hint(format!("To enable {doing} the table, set REPLICA IDENTITY using ALTER TABLE.")))
 }
 
 impl Stream {

@@ -374,8 +374,8 @@ const POSTMASTER: Group = &[
     ("max_logical_replication_workers", "0", Number(NONE, MIN, MAX)),
     ("max_pred_locks_per_transaction", "64", Number(NONE, MIN, MAX)),
     ("max_prepared_transactions", "0", Number(NONE, MIN, MAX)),
-    ("max_replication_slots", "0", Number(NONE, MIN, MAX)),
-    ("max_wal_senders", "0", Number(NONE, MIN, MAX)),
+    ("max_replication_slots", "256", Number(NONE, MIN, MAX)),
+    ("max_wal_senders", "256", Number(NONE, MIN, MAX)),
     ("max_worker_processes", "8", Number(NONE, MIN, MAX)),
     ("min_dynamic_shared_memory", "0", Number(MEGABYTES, MIN, MAX)),
     ("old_snapshot_threshold", "-1", Number(MINUTES, MIN, MAX)),
@@ -399,7 +399,7 @@ const POSTMASTER: Group = &[
     ("unix_socket_permissions", "511", Number(NONE, MIN, MAX)),
     ("wal_buffers", "0", Number(BLOCKS, MIN, MAX)),
     ("wal_decode_buffer_size", "512kB", Number(BYTES, MIN, MAX)),
-    ("wal_level", "minimal", choice(&["minimal"])),
+    ("wal_level", "logical", choice(&["logical"])),
     ("wal_log_hints", "off", SWITCH),
 ];
 
@@ -407,7 +407,7 @@ const POSTMASTER: Group = &[
 const INTERNAL: Group = &[
     ("block_size", "8192", Number(NONE, MIN, MAX)),
     ("data_checksums", "on", SWITCH),
-    ("data_directory_mode", "448", Number(NONE, MIN, MAX)),
+    ("data_directory_mode", "0700", Number(NONE, MIN, MAX)),
     ("debug_assertions", "off", SWITCH),
     ("max_function_args", "100", Number(NONE, MIN, MAX)),
     ("segment_size", "1GB", Number(BLOCKS, MIN, MAX)),

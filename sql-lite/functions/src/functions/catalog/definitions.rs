@@ -21,6 +21,7 @@ pub const PG_NAMESPACE: Oid = Oid(2615);
 pub const PG_TYPE: Oid = Oid(1247);
 pub const PG_CONSTRAINT: Oid = Oid(2606);
 pub const PG_EXTENSION: Oid = Oid(3079);
+pub const PG_PUBLICATION: Oid = Oid(6104);
 
 /// In PostgreSQL, the system views have this OID or a higher one, and the system catalogs lower ones.
 pub const FIRST_SYSTEM_VIEW: Oid = Oid(12_000);
@@ -364,6 +365,7 @@ pub fn comment(id: Oid, env: &Environment) -> Option<(Oid, &str)> {
         (Some(Descriptor::Type(found)), _) if is_in_database(id, env) => (PG_TYPE, &found.header.comment),
         (Some(Descriptor::Schema(schema)), _) => (PG_NAMESPACE, &schema.header.comment),
         (Some(Descriptor::Extension(extension)), _) => (PG_EXTENSION, &extension.header.comment),
+        (Some(Descriptor::Publication(publication)), _) => (PG_PUBLICATION, &publication.header.comment),
         (None, None) if env.snapshot.table_of_part(id).is_some() => {
             let table = env.snapshot.table_of_part(id).filter(|table| env.relation(table.header.id).is_some())?;
             return Some((PG_CONSTRAINT, Constraint::all(table).find(|it| it.id() == id)?.comment()?));

@@ -21,6 +21,7 @@ pub mod definitions;
 pub(super) mod objects;
 mod pretty;
 pub(super) mod privileges;
+pub(super) mod replication;
 pub(super) mod routines;
 pub(super) mod server;
 pub(super) mod types;
@@ -77,7 +78,6 @@ pub(super) const FUNCTIONS: &[Function] = &[
     stable("to_regrole", &[TEXT], REGROLE, |args| find_object(BaseType::Regrole, args)),
     stable("pg_encoding_to_char", &[INT4], NAME, |args| Ok(if args[0] == UTF8.into() { "UTF8" } else { "" }.into())),
     stable("pg_tablespace_location", &[OID], TEXT, |_| Ok("".into())),
-    stable("pg_relation_is_publishable", &[REGCLASS], BOOL, |_| Ok(false.into())),
     Function::scalar("pg_size_pretty", &[INT8], TEXT, |args| Ok(pretty_size(args[0].as_int()?).into())),
     effect("pg_relation_size", &[REGCLASS], INT8, Effect::RelationSize { data: true, indexes: false }),
     effect("pg_table_size", &[REGCLASS], INT8, Effect::RelationSize { data: true, indexes: false }),
@@ -259,6 +259,7 @@ fn description(args: Args<'_>, shared: bool) -> Result<Datum> {
         (definitions::PG_TYPE, false) => matches!(wanted, None | Some("pg_type")),
         (definitions::PG_CONSTRAINT, false) => matches!(wanted, None | Some("pg_constraint")),
         (definitions::PG_EXTENSION, false) => matches!(wanted, None | Some("pg_extension")),
+        (definitions::PG_PUBLICATION, false) => matches!(wanted, None | Some("pg_publication")),
         (PG_DATABASE, true) => wanted == Some("pg_database"),
         _ => false,
     });

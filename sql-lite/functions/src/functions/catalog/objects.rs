@@ -2,7 +2,7 @@
 //! definitions of the objects that Flotilla lacks.
 
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::schema::{KeyPart, Relation, ReplicaIdentity, take_identifier};
+use flotilla_sql_types::schema::{KeyPart, Relation, take_identifier};
 use flotilla_sql_types::value::{
     BaseType, Datum, Field, FormatContext, NAME_BYTES_MAX, Type, push_value, truncate, write_binary,
 };
@@ -93,9 +93,6 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
         .with_columns(columns! {
             fktable: REGCLASS, fkcols: [TEXT], pktable: REGCLASS, pkcols: [TEXT], is_array is_opt: BOOL,
         })
-        .stable(),
-    Function::set("pg_get_publication_tables", &[TEXT], RECORD, no_rows)
-        .with_columns(columns! { relid: OID, attrs: INT2VECTOR, qual: PG_NODE_TREE })
         .stable(),
     Function::set("ts_token_type", &[OID], RECORD, no_rows)
         .with_columns(columns! { tokid: INT4, alias description: TEXT })
@@ -200,12 +197,7 @@ fn relation_of_file_node(args: Args<'_>) -> Result<Datum> {
 
 fn replica_identity_index(args: Args<'_>) -> Result<Datum> {
     let Some(Relation::Table(table)) = args.env.relation(oid(&args[0])?) else { return Ok(Datum::Null) };
-    let index = match table.annotations.replica_identity {
-        ReplicaIdentity::Default => Some(table.primary_index()).filter(|_| table.has_primary_key()),
-        ReplicaIdentity::Index => table.visible_indexes().find(|index| index.annotations.is_replica_identity),
-        ReplicaIdentity::Full | ReplicaIdentity::Nothing => None,
-    };
-    Ok(index.map(|index| index.id).into())
+    Ok(table.identity_index().map(|index| index.id).into())
 }
 
 /// Returns the size of a type of fixed length in PostgreSQL, or else that of the binary format and a length.

@@ -42,9 +42,6 @@ pub(in crate::functions) const FUNCTIONS: &[Function] = &[
     // Tools use the age to warn of a wrap-around, and to skip objects that have not changed. Zero is safe for both.
     stable("age", &[XID], INT4, |_| Ok(0.into())),
     stable("mxid_age", &[XID], INT4, |_| Ok(0.into())),
-    stable("pg_current_wal_lsn", &[], LSN, no_position),
-    stable("pg_current_wal_insert_lsn", &[], LSN, no_position),
-    stable("pg_current_wal_flush_lsn", &[], LSN, no_position),
     stable("pg_last_wal_receive_lsn", &[], LSN, null),
     stable("pg_last_wal_replay_lsn", &[], LSN, null),
     stable("pg_last_xact_replay_timestamp", &[], TIMESTAMPTZ, null),

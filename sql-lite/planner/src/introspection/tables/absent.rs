@@ -93,12 +93,7 @@ pub(super) const TABLES: &[VirtualTable] = tables! {
     12327 pg_user_mappings = no_rows { umid srvid: OID, srvname: NAME, umuser: OID, usename: NAME, umoptions: [TEXT] }
 
     // Streaming and logical replication, and prepared transactions
-    6104 pg_publication = no_rows {
-        oid: OID, pubname: NAME, pubowner: OID, puballtables pubinsert pubupdate pubdelete pubtruncate pubviaroot: BOOL,
-    }
-    6106 pg_publication_rel = no_rows { oid prpubid prrelid: OID, prqual: PG_NODE_TREE, prattrs: INT2VECTOR }
     6237 pg_publication_namespace = no_rows { oid pnpubid pnnspid: OID }
-    12068 pg_publication_tables = no_rows { pubname schemaname tablename: NAME, attnames: [NAME], rowfilter: TEXT }
     6100 pg_subscription = no_rows {
         oid subdbid: OID, subskiplsn: PG_LSN, subname: NAME, subowner: OID, subenabled subbinary substream: BOOL,
         subtwophasestate: CHAR, subdisableonerr: BOOL, subconninfo: TEXT, subslotname: NAME, subsynccommit: TEXT,
@@ -107,17 +102,6 @@ pub(super) const TABLES: &[VirtualTable] = tables! {
     6102 pg_subscription_rel = no_rows { srsubid srrelid: OID, srsubstate: CHAR, srsublsn: PG_LSN }
     6000 pg_replication_origin = no_rows { roident: OID, roname: TEXT }
     12332 pg_replication_origin_status = no_rows { local_id: OID, external_id: TEXT, remote_lsn local_lsn: PG_LSN }
-    12257 pg_replication_slots = no_rows {
-        slot_name plugin: NAME, slot_type: TEXT, datoid: OID, database: NAME, temporary active: BOOL, active_pid: INT4,
-        xmin catalog_xmin: XID, restart_lsn confirmed_flush_lsn: PG_LSN, wal_status: TEXT, safe_wal_size: INT8,
-        two_phase: BOOL,
-    }
-    12227 pg_stat_replication = no_rows {
-        pid: INT4, usesysid: OID, usename: NAME, application_name: TEXT, client_addr: INET, client_hostname: TEXT,
-        client_port: INT4, backend_start: TIMESTAMPTZ, backend_xmin: XID, state: TEXT, sent_lsn write_lsn flush_lsn
-        replay_lsn: PG_LSN, write_lag flush_lag replay_lag: INTERVAL, sync_priority: INT4, sync_state: TEXT,
-        reply_time: TIMESTAMPTZ,
-    }
     12262 pg_stat_replication_slots = no_rows {
         slot_name: TEXT, spill_txns spill_count spill_bytes stream_txns stream_count stream_bytes total_txns
         total_bytes: INT8, stats_reset: TIMESTAMPTZ,

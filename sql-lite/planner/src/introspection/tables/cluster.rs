@@ -1,7 +1,7 @@
 //! The tables of `pg_catalog` that describe databases, roles, sessions and the server.
 
 use super::Columns;
-use crate::introspection::{VirtualTable, activity, built_in, cluster, roles};
+use crate::introspection::{VirtualTable, activity, built_in, cluster, replication, roles};
 
 const USERS: Columns = columns! {
     usename: NAME, usesysid: OID, usecreatedb usesuper userepl usebypassrls: BOOL, passwd: TEXT, valuntil: TIMESTAMPTZ,
@@ -44,6 +44,27 @@ pub(super) const TABLES: &[VirtualTable] = tables! {
         oid defaclrole defaclnamespace: OID, defaclobjtype: CHAR, defaclacl: [ACLITEM],
     }
     2964 pg_db_role_setting = roles::pg_db_role_setting { setdatabase setrole: OID, setconfig: [TEXT] }
+
+    6104 pg_publication = replication::pg_publication {
+        oid: OID, pubname: NAME, pubowner: OID, puballtables pubinsert pubupdate pubdelete pubtruncate pubviaroot: BOOL,
+    }
+    6106 pg_publication_rel = replication::pg_publication_rel {
+        oid prpubid prrelid: OID, prqual: PG_NODE_TREE, prattrs: INT2VECTOR,
+    }
+    12068 pg_publication_tables = replication::pg_publication_tables {
+        pubname schemaname tablename: NAME, attnames: [NAME], rowfilter: TEXT,
+    }
+    12257 pg_replication_slots = replication::pg_replication_slots {
+        slot_name plugin: NAME, slot_type: TEXT, datoid: OID, database: NAME, temporary active: BOOL, active_pid: INT4,
+        xmin catalog_xmin: XID, restart_lsn confirmed_flush_lsn: PG_LSN, wal_status: TEXT, safe_wal_size: INT8,
+        two_phase: BOOL,
+    }
+    12227 pg_stat_replication = replication::pg_stat_replication {
+        pid: INT4, usesysid: OID, usename: NAME, application_name: TEXT, client_addr: INET, client_hostname: TEXT,
+        client_port: INT4, backend_start: TIMESTAMPTZ, backend_xmin: XID, state: TEXT, sent_lsn write_lsn flush_lsn
+        replay_lsn: PG_LSN, write_lag flush_lag replay_lag: INTERVAL, sync_priority: INT4, sync_state: TEXT,
+        reply_time: TIMESTAMPTZ,
+    }
 
     12104 pg_settings = cluster::pg_settings {
         name setting unit category short_desc extra_desc context vartype source min_val max_val: TEXT, enumvals: [TEXT],

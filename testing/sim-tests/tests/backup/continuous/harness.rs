@@ -18,23 +18,23 @@ use crate::backup::storage::MemoryStorage;
 
 pub(super) const FORCE: PromoteOptions = PromoteOptions { force: true, as_of: None, latest: false };
 
-pub(super) fn cluster(rule: Option<SafetyRule>, seed: u64, txn: TxnConfig, storage: MemoryStorage) -> BackupCluster {
+pub(crate) fn cluster(rule: Option<SafetyRule>, seed: u64, txn: TxnConfig, storage: MemoryStorage) -> BackupCluster {
     let watch = WatchConfig { batch_bytes: CONFIG.file_bytes, memory_max: 4 << 20, ..WatchConfig::default() };
     BackupCluster::on(Cluster::without_rule(rule, seed, OTHER_GATEWAY, txn, watch), seed, storage)
 }
 
 /// Returns a cluster with a long GC TTL.
-pub(super) fn primary(rule: Option<SafetyRule>) -> BackupCluster {
+pub(crate) fn primary(rule: Option<SafetyRule>) -> BackupCluster {
     cluster(rule, 9, TxnConfig::default(), MemoryStorage::default())
 }
 
 impl BackupCluster {
-    pub(super) fn set(&mut self, name: &str, value: &str) {
+    pub(crate) fn set(&mut self, name: &str, value: &str) {
         let (events, assignment) = (self.node(GATEWAY).events, Assignment::set(name, value).unwrap());
         self.ok(settings::set(&self.router(), &events, &[assignment], self.deadline()));
     }
 
-    pub(super) fn time(&self) -> Timestamp {
+    pub(crate) fn time(&self) -> Timestamp {
         self.router().clock().now().unwrap()
     }
 
@@ -45,7 +45,7 @@ impl BackupCluster {
     }
 
     /// Starts a continuous backup with a segment each second, and waits until the present can be restored.
-    pub(in crate::backup) fn start_log(&mut self) {
+    pub(crate) fn start_log(&mut self) {
         self.set("backup.segment_interval", "1s");
         self.schedule_log(HOUR, HOUR).unwrap();
         self.wait_until(|sim| schedule(sim).last_backup.is_some());

@@ -198,7 +198,7 @@ fn protection_stays_at_the_confirmed_timestamp() {
 impl BackupCluster {
     fn acquire_slot(&mut self, name: &'static str, confirmed: Timestamp) -> Reader {
         let acquire = |txn| async move {
-            slots::create_in(&txn, name, confirmed).await?;
+            slots::create_in(&txn, name, confirmed, None).await?;
             Reader::acquire_in(&txn, name).await
         };
         self.ok(records::transact(&self.router(), self.deadline(), acquire))

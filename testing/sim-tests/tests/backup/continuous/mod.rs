@@ -1,6 +1,6 @@
 //! Continuous backups and standbys. Each check names its invariant of docs/design/backup.md.
 
-mod harness;
+pub(crate) mod harness;
 mod log;
 mod random;
 mod standby;
@@ -9,14 +9,14 @@ use flotilla_sim::with_stack;
 use flotilla_types::SafetyRule;
 
 /// Asserts that `scenario` passes, and that it violates `invariant` in a cluster that breaks `rule`.
-fn check_with_and_without(rule: SafetyRule, invariant: &str, scenario: fn(Option<SafetyRule>)) {
+pub(crate) fn check_with_and_without(rule: SafetyRule, invariant: &str, scenario: fn(Option<SafetyRule>)) {
     with_stack(move || scenario(None));
     let failure = failure_of(move || scenario(Some(rule))).unwrap_or_else(|| panic!("{rule:?} does not matter"));
     assert!(failure.contains(invariant), "without {rule:?}: {failure}");
 }
 
 /// Returns the message with which `scenario` panics.
-fn failure_of(scenario: impl FnOnce() + Send + std::panic::UnwindSafe + 'static) -> Option<String> {
+pub(crate) fn failure_of(scenario: impl FnOnce() + Send + std::panic::UnwindSafe + 'static) -> Option<String> {
     let message = |panic: Box<dyn std::any::Any + Send>| {
         panic
             .downcast_ref::<String>()

@@ -1,0 +1,189 @@
+//! Finds the changes of the published tables in one round.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use flotilla_kv::Router;
+use flotilla_sql_functions::context::Environment;
+use flotilla_sql_types::codec::{IndexCodec, RowDecoder, write_datum};
+use flotilla_sql_types::error::{Result, error};
+use flotilla_sql_types::schema::{Fragment, Index, Oid, Table};
+use flotilla_types::{Change, Key, SafetyRule, Timestamp};
+
+use crate::compare::Comparison;
+use crate::feed::{self, Feed};
+use crate::record::{Group, Kind, Record, Records};
+use crate::schemas::{Schema, Transition, position_at, rows_span};
+
+/// Collects the records of one round.
+pub(crate) struct Collector<'a> {
+    pub(crate) router: &'a Router,
+    /// The versions of the catalog. The first is from the timestamp after which the round starts.
+    pub(crate) schemas: &'a [Schema],
+    pub(crate) up_to: Timestamp,
+    pub(crate) records: Records,
+    /// The size of the records at which [`Self::run`] fails with SQLSTATE 53400.
+    pub(crate) bytes_max: u64,
+}
+
+/// The decoder of [`unique_positions`], by the position of the schema. `None` if there are no such columns.
+type UniqueDecoders = BTreeMap<usize, Option<RowDecoder>>;
+
+impl Collector<'_> {
+    pub(crate) async fn run(mut self, feed: &mut Feed) -> Result<Records> {
+        let tables: BTreeSet<Oid> = self.schemas.iter().flat_map(|it| it.published.keys().copied()).collect();
+        for id in tables {
+            self.add_table(id, feed).await?;
+            self.schemas[0].env.work.yield_after_batch().await;
+        }
+        Ok(self.records)
+    }
+
+    /// Reads the versions of each interval in which the table is published and keeps its storage.
+    async fn add_table(&mut self, id: Oid, feed: &mut Feed) -> Result<()> {
+        let schemas = self.schemas;
+        let mut open = schemas[0].published(id).map(|(table, _)| (table, schemas[0].from));
+        for (before, after) in schemas.iter().zip(&schemas[1..]) {
+            let published = after.published(id).map(|(table, _)| table);
+            let transition = published.map(|table| Transition::between(before.table(id), table));
+            if transition == Some(Transition::Continues) {
+                open = open.or(published.map(|table| (table, after.from.prev())));
+                continue;
+            }
+            if let Some((table, start)) = open {
+                self.add_versions(table, start, after.from.prev(), feed).await?;
+            }
+            open = published.map(|table| (table, after.from));
+            match transition {
+                Some(Transition::Compared) => Comparison::new(id, before, after)?.run(self).await?,
+                Some(transition) => self.add_rows(id, after, transition == Transition::Truncated).await?,
+                None => {}
+            }
+        }
+        let Some((table, start)) = open else { return Ok(()) };
+        self.add_versions(table, start, self.up_to, feed).await
+    }
+
+    /// Adds all rows that the table has after the schema change as insertions.
+    async fn add_rows(&mut self, id: Oid, schema: &Schema, is_truncated: bool) -> Result<()> {
+        let group = |kind| Group { timestamp: schema.from, kind, table: id };
+        if is_truncated {
+            self.push(Record { group: group(Kind::Truncate), key: &[], old: &[], new: &[] }).await?;
+        }
+        let Some(mut span) = schema.table(id).map(|table| rows_span(table)) else { return Ok(()) };
+        while let Some(rows) = feed::next_rows(self.router, &mut span, schema.from).await? {
+            for row in &rows {
+                let (key, new) = (row.key.as_bytes(), &row.value);
+                self.push(Record { group: group(Kind::Insert), key, old: &[], new }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn add_versions(&mut self, table: &Table, after: Timestamp, up_to: Timestamp, feed: &mut Feed) -> Result<()> {
+        if after >= up_to {
+            return Ok(());
+        }
+        let (id, mut decoders, mut held) = (table.header.id, UniqueDecoders::new(), None);
+        let mut versions = feed.read(rows_span(table), after, up_to);
+        loop {
+            let page = versions.next().await?;
+            let is_last = page.is_none();
+            // The oldest version of each key, which has replaced the value at `after`. The next page may continue a key.
+            let mut oldest = Vec::new();
+            for change in page.into_iter().flatten() {
+                match held.replace(change.clone()) {
+                    Some(newer @ Change { .. }) if newer.key == change.key => {
+                        self.add_change(id, &newer, change.value, &mut decoders).await?;
+                    }
+                    other => oldest.extend(other),
+                }
+            }
+            oldest.extend(held.take_if(|_| is_last));
+            let (keys, mut done) = (oldest.iter().map(|change| change.key.clone()).collect::<Vec<_>>(), 0);
+            while done < keys.len() {
+                for previous in feed::values_at(self.router, &keys[done..], after).await? {
+                    self.add_change(id, &oldest[done], previous, &mut decoders).await?;
+                    done += 1;
+                }
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn add_change(
+        &mut self,
+        table: Oid,
+        change: &Change,
+        previous: Option<Bytes>,
+        decoders: &mut UniqueDecoders,
+    ) -> Result<()> {
+        let (timestamp, key) = (change.timestamp, change.key.as_bytes());
+        let record = |kind, old, new| Record { group: Group { timestamp, kind, table }, key, old, new };
+        match (previous.as_deref(), change.value.as_deref()) {
+            (None, None) => Ok(()),
+            (None, Some(new)) => self.push(record(Kind::Insert, &[], new)).await,
+            (Some(old), None) => self.push(record(Kind::Delete, old, &[])).await,
+            (Some(old), Some(new)) if self.changes_unique_entry(table, change, [old, new], decoders)? => {
+                self.push(record(Kind::UniqueUpdate, old, new)).await?;
+                self.push(record(Kind::Reinsert, &[], new)).await
+            }
+            (Some(old), Some(new)) => self.push(record(Kind::Update, old, new)).await,
+        }
+    }
+
+    fn changes_unique_entry(
+        &self,
+        id: Oid,
+        change: &Change,
+        rows: [&[u8]; 2],
+        decoders: &mut UniqueDecoders,
+    ) -> Result<bool> {
+        let position = position_at(self.schemas, change.timestamp);
+        let (schema, env) = (&self.schemas[position], &self.schemas[position].env);
+        if let Some(table) = schema.table(id).filter(|_| !decoders.contains_key(&position)) {
+            let (positions, codec) = (unique_positions(table), IndexCodec::new(table, table.primary_index()));
+            let decoder = (!positions.is_empty()).then(|| codec.decoder(&positions, &env.statement_memory));
+            decoders.insert(position, decoder.transpose()?);
+        }
+        let Some(Some(decoder)) = decoders.get(&position) else { return Ok(false) };
+        let [old, new] = rows.map(|row| exact_values(decoder, &change.key, row, env));
+        Ok(old? != new? && self.router.follows(SafetyRule::PublishSwaps))
+    }
+
+    /// Adds a record, unless its kind of change is not published.
+    pub(crate) async fn push(&mut self, record: Record<'_>) -> Result<()> {
+        let Group { timestamp, kind, table } = record.group;
+        let actions = self.schemas[position_at(self.schemas, timestamp)].published[&table];
+        let is_published = match kind {
+            Kind::Truncate => actions.truncate,
+            Kind::Delete | Kind::DeleteReplaced => actions.delete,
+            Kind::Update | Kind::UniqueUpdate | Kind::Reinsert => actions.update,
+            Kind::Insert => actions.insert,
+        };
+        if self.records.bytes() > self.bytes_max {
+            return Err(error!(CONFIGURATION_LIMIT_EXCEEDED, "the changes exceed {} bytes", self.bytes_max));
+        }
+        if is_published { self.records.push(record).await } else { Ok(()) }
+    }
+}
+
+/// Returns the positions of the columns on which the entries of the unique secondary indexes depend.
+pub(crate) fn unique_positions(table: &Table) -> Vec<usize> {
+    let unique = || table.indexes[1..].iter().filter(|index| index.unique);
+    let expressions = || unique().flat_map(Index::expressions);
+    let used: BTreeSet<_> =
+        unique().flat_map(Index::key_columns).chain(expressions().flat_map(|it| it.columns())).collect();
+    let uses_all = expressions().any(|expr| expr.0.contains(&Fragment::Row));
+    table.visible_columns().filter(|(_, column)| uses_all || used.contains(&column.id)).map(|(at, _)| at).collect()
+}
+
+/// Returns bytes that are equal for two rows only if the values that `decoder` selects are identical.
+fn exact_values(decoder: &RowDecoder, key: &Key, row: &[u8], env: &Environment) -> Result<Vec<u8>> {
+    let (mut values, mut bytes) = (Vec::new(), Vec::new());
+    env.statement_memory.allow_for_row(row.len());
+    decoder.decode(key, row, &env.statement_memory, |_, value| values.push(value))?;
+    values.iter().try_for_each(|value| write_datum(value, &mut bytes)).map(|()| bytes)
+}
