@@ -9,7 +9,7 @@
 //! ```
 //!
 //! - [`Command`] lists the client commands, and [`run`] runs one.
-//! - [`shell`] is `flotilla sql`.
+//! - [`shell`] is `flotilla sql` and `flotilla migrate`.
 //! - [`demo`] is `flotilla demo`, which starts its nodes as child processes.
 
 #![warn(clippy::print_stderr)]

@@ -16,6 +16,11 @@ pub(crate) fn percent_bar(hidden: bool) -> ProgressBar {
     styled(ProgressBar::new(100), "{bar:30} {percent}% {wide_msg}", hidden)
 }
 
+/// Returns a progress bar for about `total` rows.
+pub(crate) fn rows_bar(total: u64) -> ProgressBar {
+    styled(ProgressBar::new(total), "{bar:30} {human_pos} of about {human_len} rows, {eta} left", false)
+}
+
 fn styled(bar: ProgressBar, template: &str, hidden: bool) -> ProgressBar {
     // indicatif hides the `stderr` target if it is not a terminal.
     bar.set_draw_target(if hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() });

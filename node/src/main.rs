@@ -26,6 +26,7 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use flotilla_cli::demo::{self, DemoArgs};
+use flotilla_cli::shell::migrate::{self, MigrateArgs};
 use flotilla_cli::shell::{self, SqlArgs};
 use flotilla_node::config::{
     ConfigError, GatewayArgs, GatewayConfig, MemoryBudget, NodeConfig, ProcessArgs, SchedPolicy, SingleNodeArgs,
@@ -101,6 +102,8 @@ enum Command {
     },
     /// Run SQL statements, interactively or from arguments, files or standard input.
     Sql(Box<SqlArgs>),
+    /// Move a running PostgreSQL database into the cluster, and back.
+    Migrate(Box<MigrateArgs>),
     #[command(flatten)]
     Client(Box<flotilla_cli::Command>),
 }
@@ -150,6 +153,7 @@ fn main() -> ExitCode {
         Command::Cert(command) => flotilla_cli::run_cert(command),
         Command::Completion { shell } => print_completion(shell),
         Command::Sql(args) => runtime.block_on(shell::run(*args)),
+        Command::Migrate(args) => runtime.block_on(migrate::run(*args)),
         Command::Client(command) => {
             let status = runtime.block_on(flotilla_cli::run(*command, plan_topology));
             // Waiting for a DNS lookup that hangs would exceed the command's --timeout.

@@ -11,7 +11,7 @@ use flotilla_client::args::SecurityArgs;
 use flotilla_security::password::Password;
 use flotilla_security::tls::{ALPN_SQL, client_config};
 use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode, SslNegotiation};
+use tokio_postgres::config::{Host, SslMode};
 
 use super::check::CheckArgs;
 use super::connection::Target;
@@ -19,24 +19,13 @@ use super::error::{Error, with_causes};
 use super::output::Format;
 
 const DEFAULT_PORT: u16 = 5432;
-const DEFAULT_DATABASE: &str = "flotilla";
+pub(super) const DEFAULT_DATABASE: &str = "flotilla";
 
 /// The arguments of `flotilla sql`.
 #[derive(Debug, Clone, Args)]
 pub struct SqlArgs {
-    /// SQL addresses (--sql-listen) of nodes or gateways, as comma-separated host[:port]. The first that accepts the
-    /// connection is used. Default: the hosts in FLOTILLA_HOST, or else 127.0.0.1, with port 5432.
-    #[arg(long, env = "FLOTILLA_SQL_HOST", value_delimiter = ',', value_name = "ADDRS")]
-    host: Vec<String>,
-    /// Connection URL, such as postgresql://ann@node1:5432/shop. Its parts override --host and --user.
-    #[arg(long, env = "FLOTILLA_URL", hide_env_values = true)]
-    url: Option<String>,
-    /// The database to connect to. Default: the one in --url, or else flotilla.
-    #[arg(short, long, env = "FLOTILLA_DATABASE", value_name = "NAME")]
-    database: Option<String>,
-    /// Timeout for connecting to each address.
-    #[arg(long, default_value = "10s", value_name = "TIME", value_parser = humantime::parse_duration)]
-    connect_timeout: Duration,
+    #[command(flatten)]
+    pub(super) connection: ConnectionArgs,
     /// Run these statements as one query, or this backslash command, and exit. May be repeated.
     #[arg(short, long, value_name = "SQL", allow_hyphen_values = true, conflicts_with = "file")]
     pub(super) execute: Vec<String>,
@@ -55,10 +44,28 @@ pub struct SqlArgs {
     /// File for the history of interactive sessions. Default: ~/.flotilla_history.
     #[arg(long, env = "FLOTILLA_HISTORY_FILE", value_name = "FILE")]
     history_file: Option<PathBuf>,
-    #[command(flatten)]
-    security: SecurityArgs,
     #[command(subcommand)]
     pub(super) command: Option<SqlCommand>,
+}
+
+/// The options that say how to connect to the SQL port.
+#[derive(Debug, Clone, Args)]
+pub(super) struct ConnectionArgs {
+    /// SQL addresses (--sql-listen) of nodes or gateways, as comma-separated host[:port]. The first that accepts the
+    /// connection is used. Default: the hosts in FLOTILLA_HOST, or else 127.0.0.1, with port 5432.
+    #[arg(long, env = "FLOTILLA_SQL_HOST", value_delimiter = ',', value_name = "ADDRS")]
+    host: Vec<String>,
+    /// Connection URL, such as postgresql://ann@node1:5432/shop. Its parts override --host and --user.
+    #[arg(long, env = "FLOTILLA_URL", hide_env_values = true)]
+    url: Option<String>,
+    /// The database. Default: the one in --url, or else flotilla, or for `migrate` the name of the source.
+    #[arg(short, long, env = "FLOTILLA_DATABASE", value_name = "NAME")]
+    database: Option<String>,
+    /// Timeout for connecting to each address.
+    #[arg(long, default_value = "10s", value_name = "TIME", value_parser = humantime::parse_duration)]
+    connect_timeout: Duration,
+    #[command(flatten)]
+    security: SecurityArgs,
 }
 
 #[derive(Debug, Clone, Subcommand)]
@@ -81,10 +88,12 @@ impl SqlArgs {
         let home = || env::home_dir().filter(|home| home.is_dir());
         self.history_file.clone().or_else(|| Some(home()?.join(".flotilla_history")))
     }
+}
 
+impl ConnectionArgs {
     /// Returns where and how to connect, and the name of the database. Reads the certificates, and may prompt for a
     /// password.
-    pub(super) fn target(&self) -> Result<(Target, String), Error> {
+    pub(super) fn target(&self, default_database: &str, application: &str) -> Result<(Target, String), Error> {
         let mut config = self.url.as_deref().map_or_else(|| Ok(Config::new()), parse_url)?;
         let security = self.security_for(&config)?;
         let options = security.options().map_err(Error::usage)?;
@@ -98,14 +107,13 @@ impl SqlArgs {
             config.password(credentials.password.expose());
         }
         if config.get_application_name().is_none() {
-            config.application_name("flotilla sql");
+            config.application_name(application);
         }
-        // `Target` negotiates TLS before it passes the stream to tokio-postgres.
-        config.user(&security.user).ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
-        let database = self.database.as_deref().or(config.get_dbname()).unwrap_or(DEFAULT_DATABASE).to_owned();
-        let addresses = addresses(&config, &self.host, env::var("FLOTILLA_HOST").ok().as_deref())?;
+        config.user(&security.user);
+        let database = self.database.as_deref().or(config.get_dbname()).unwrap_or(default_database).to_owned();
+        let addresses = addresses(&config, &self.host, env::var("FLOTILLA_HOST").ok().as_deref(), "--url")?;
         let timeout = config.get_connect_timeout().copied().unwrap_or(self.connect_timeout);
-        Ok((Target { addresses, config, tls, timeout }, database))
+        Ok((Target { addresses, config, tls, is_tls_optional: false, timeout }, database))
     }
 
     /// Returns the security options, with the user, the password and the `sslmode` of the URL.
@@ -140,16 +148,22 @@ fn parse_url(url: &str) -> Result<Config, Error> {
 }
 
 /// Returns the `host:port` pairs of the URL, or else of `hosts`, or else derives them from the client addresses.
-fn addresses(url: &Config, hosts: &[String], client_addresses: Option<&str>) -> Result<Vec<String>, Error> {
+/// `option` names the URL in errors.
+pub(super) fn addresses(
+    url: &Config,
+    hosts: &[String],
+    client_addresses: Option<&str>,
+    option: &str,
+) -> Result<Vec<String>, Error> {
     if !url.get_hostaddrs().is_empty() {
-        return Err(Error::usage("--url: hostaddr is not supported"));
+        return Err(Error::usage(format!("{option}: hostaddr is not supported")));
     }
     let port = |index: usize| url.get_ports().get(index).or(url.get_ports().first()).unwrap_or(&DEFAULT_PORT);
     if !url.get_hosts().is_empty() {
         let address = |(index, host): (usize, &Host)| match host {
             Host::Tcp(host) if host.contains(':') => Ok(format!("[{host}]:{}", port(index))),
             Host::Tcp(host) => Ok(format!("{host}:{}", port(index))),
-            Host::Unix(_) => Err(Error::usage("--url: Unix sockets are not supported")),
+            Host::Unix(_) => Err(Error::usage(format!("{option}: Unix sockets are not supported"))),
         };
         return url.get_hosts().iter().enumerate().map(address).collect();
     }
@@ -178,7 +192,7 @@ mod tests {
     fn addresses_come_from_the_url_the_option_or_the_client_addresses() {
         let find = |url: &str, hosts: &[&str], clients| {
             let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
-            addresses(&parse_url(url).unwrap(), &hosts, clients).unwrap().join(" ")
+            addresses(&parse_url(url).unwrap(), &hosts, clients, "--url").unwrap().join(" ")
         };
         assert_eq!(find("", &[], None), "127.0.0.1:5432");
         assert_eq!(find("", &[], Some("a:26257,a:26357,[::1]:26257")), "a:5432 [::1]:5432");

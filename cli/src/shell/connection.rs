@@ -1,7 +1,7 @@
 //! A connection that runs queries with the simple query protocol (PostgreSQL manual, section 55.2.2).
 //!
-//! tokio-postgres logs in and cancels queries. It does not run them, because its client hides the command tags, the
-//! column types and the transaction status, and cannot take part in a `COPY` that a simple query starts.
+//! It is built on postgres-protocol. The client of tokio-postgres hides the command tags, the column types and the
+//! transaction status, cannot take part in a `COPY` that a simple query starts, and has no replication mode.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,22 +10,25 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use flotilla_security::tls::{is_certificate_rejection, server_name};
+use postgres_protocol::authentication::md5_hash;
+use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
 use postgres_protocol::message::backend::{DataRowBody, ErrorFields, Message};
 use postgres_protocol::message::frontend;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::fallible_iterator::FallibleIterator;
-use tokio_postgres::{CancelToken, Config, NoTls};
+use tokio_postgres::{Config, config};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 
-use super::error::{Error, Report, with_causes};
+use super::error::{Error, Report};
 use super::output::{Column, Row};
 
 const READ_BYTES: usize = 64 << 10;
+/// The SQLSTATEs of a server that is starting or stopping, and of one that has too many connections.
+const UNAVAILABLE: [&str; 2] = ["57P03", "53300"];
 /// A statement may run for any time, so only TCP keepalive detects a server that has vanished.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(10)).with_retries(3);
@@ -40,6 +43,8 @@ pub(super) struct Target {
     /// The startup parameters and the password.
     pub(super) config: Config,
     pub(super) tls: Option<Arc<ClientConfig>>,
+    /// Whether a server that does not offer TLS is accepted.
+    pub(super) is_tls_optional: bool,
     /// The limit for connecting to one address, and for sending a cancel request.
     pub(super) timeout: Duration,
 }
@@ -47,23 +52,23 @@ pub(super) struct Target {
 impl Target {
     /// Connects to the first address that is available. A rejected login is not repeated at the other addresses.
     pub(super) async fn connect(&self, database: &str) -> Result<Connection, Error> {
+        self.connect_with(database, &[]).await
+    }
+
+    /// Like [`Self::connect`], with further startup `parameters`.
+    pub(super) async fn connect_with(&self, database: &str, parameters: &[(&str, &str)]) -> Result<Connection, Error> {
         let (mut failures, mut is_rejected) = (Vec::new(), false);
         for address in &self.addresses {
-            let error = match self.within_timeout(self.log_in(address, database)).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => error,
-            };
-            let unavailable = [SqlState::CANNOT_CONNECT_NOW, SqlState::TOO_MANY_CONNECTIONS];
-            let reason = match error.get_ref().and_then(|error| error.downcast_ref::<tokio_postgres::Error>()) {
-                Some(error) => match error.as_db_error() {
-                    Some(error) if unavailable.contains(error.code()) => error.message().to_owned(),
-                    Some(error) => return Err(login_report(error).into_error("")),
-                    None => {
-                        is_rejected |= rejects_certificate(error);
-                        with_causes(error)
-                    }
-                },
-                None => error.to_string(),
+            let reason = match self.within_timeout(self.log_in(address, database, parameters)).await {
+                Ok(Ok(connection)) => return Ok(connection),
+                Ok(Err(report)) if UNAVAILABLE.contains(&report.state.as_str()) => report.message,
+                Ok(Err(report)) => return Err(report.into_error("")),
+                Err(error) => {
+                    // In TLS 1.3, the client learns of this only when it reads from the connection.
+                    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+                    is_rejected |= cause.is_some_and(is_certificate_rejection);
+                    error.to_string()
+                }
             };
             failures.push(format!("{address}: {reason}"));
         }
@@ -75,7 +80,10 @@ impl Target {
     pub(super) async fn cancel(&self, connection: &Connection) -> io::Result<()> {
         self.within_timeout(async {
             let mut stream = self.secure(TcpStream::connect(connection.peer).await?, &connection.address).await?;
-            connection.cancel_token.cancel_query_raw(&mut stream, NoTls).await.map_err(io::Error::other)?;
+            let (mut request, (process, secret)) = (BytesMut::new(), connection.cancel_key);
+            frontend::cancel_request(process, secret, &mut request);
+            stream.write_all(&request).await?;
+            stream.flush().await?;
             // The server closes the connection when it has acted. Until then, the request could hit the next query.
             let _ = stream.read_u8().await;
             Ok(())
@@ -89,17 +97,68 @@ impl Target {
         timeout(self.timeout, work).await.unwrap_or_else(timed_out)
     }
 
-    async fn log_in(&self, address: &str, database: &str) -> io::Result<Connection> {
+    async fn log_in(
+        &self,
+        address: &str,
+        database: &str,
+        parameters: &[(&str, &str)],
+    ) -> io::Result<Result<Connection, Report>> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
         SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE)?;
         let peer = socket.peer_addr()?;
-        let mut stream = self.secure(socket, address).await?;
-        // The login ends with `ReadyForQuery`, after which the server waits, so no input is lost with the driver.
-        let (client, _) =
-            self.config.clone().dbname(database).connect_raw(&mut stream, NoTls).await.map_err(io::Error::other)?;
-        let (address, cancel_token) = (address.to_owned(), client.cancel_token());
-        Ok(Connection { stream, input: BytesMut::new(), address, peer, cancel_token, status: Status::Idle })
+        let (stream, address) = (self.secure(socket, address).await?, address.to_owned());
+        let mut connection =
+            Connection { stream, input: BytesMut::new(), address, peer, cancel_key: (0, 0), status: Status::Idle };
+        let (config, mut output) = (&self.config, BytesMut::new());
+        let user = config.get_user().unwrap_or_default();
+        let optional = [("options", config.get_options()), ("application_name", config.get_application_name())];
+        let optional = optional.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let required = [("client_encoding", "UTF8"), ("user", user), ("database", database)];
+        frontend::startup_message(required.into_iter().chain(optional).chain(parameters.iter().copied()), &mut output)?;
+        let rejected = |state: &str, message: &str| {
+            let (severity, state, message) = ("FATAL".to_owned(), state.to_owned(), message.to_owned());
+            Ok(Err(Report { severity, state, message, ..Report::default() }))
+        };
+        if config.get_channel_binding() == config::ChannelBinding::Require {
+            return rejected("28000", "channel_binding=require is not supported: use sslmode=verify-full");
+        }
+        // The exchange of SCRAM, from its start until the server has proved that it knows the password.
+        let mut scram = None;
+        loop {
+            connection.write(&output.split()).await?;
+            match (connection.next_message().await?, config.get_password(), &mut scram) {
+                (Message::AuthenticationCleartextPassword, Some(password), None) => {
+                    frontend::password_message(password, &mut output)?;
+                }
+                (Message::AuthenticationMd5Password(body), Some(password), None) => {
+                    frontend::password_message(
+                        md5_hash(user.as_bytes(), password, body.salt()).as_bytes(),
+                        &mut output,
+                    )?;
+                }
+                (Message::AuthenticationSasl(_), Some(password), None) => {
+                    let exchange = scram.insert(ScramSha256::new(password, ChannelBinding::unsupported()));
+                    frontend::sasl_initial_response(SCRAM_SHA_256, exchange.message(), &mut output)?;
+                }
+                (Message::AuthenticationSaslContinue(body), _, Some(exchange)) => {
+                    exchange.update(body.data())?;
+                    frontend::sasl_response(exchange.message(), &mut output)?;
+                }
+                (Message::AuthenticationSaslFinal(body), _, Some(exchange)) => {
+                    exchange.finish(body.data())?;
+                    scram = None;
+                }
+                (Message::AuthenticationOk | Message::ParameterStatus(_) | Message::NoticeResponse(_), _, None) => {}
+                (Message::BackendKeyData(body), _, None) => {
+                    connection.cancel_key = (body.process_id(), body.secret_key())
+                }
+                (Message::ReadyForQuery(_), _, None) => return Ok(Ok(connection)),
+                (Message::ErrorResponse(body), ..) => return Ok(Err(report(body.fields())?)),
+                (_, None, _) => return rejected("28P01", &format!("the server needs a password for the user {user}")),
+                _ => return rejected("28000", "the server's method of authentication is not supported"),
+            }
+        }
     }
 
     /// Starts TLS, unless the shell runs with `--insecure`. The certificate must be valid for the host of `address`.
@@ -109,18 +168,14 @@ impl Target {
         frontend::ssl_request(&mut request);
         socket.write_all(&request).await?;
         if socket.read_u8().await? != b'S' {
+            if self.is_tls_optional {
+                return Ok(Box::new(socket));
+            }
             return Err(io::Error::other("the server does not offer TLS for SQL; it may run with --insecure"));
         }
         let name = server_name(address).map_err(io::Error::other)?;
         Ok(Box::new(TlsConnector::from(Arc::clone(tls)).connect(name, socket).await?))
     }
-}
-
-/// Returns whether a login failed because of the client's certificate. In TLS 1.3, the client learns that only when it
-/// reads from the connection.
-fn rejects_certificate(error: &tokio_postgres::Error) -> bool {
-    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>()?.get_ref());
-    cause.and_then(|cause| cause.downcast_ref()).is_some_and(is_certificate_rejection)
 }
 
 /// The state of the transaction after the last query.
@@ -165,7 +220,8 @@ pub(super) struct Connection {
     pub(super) address: String,
     /// A cancel request must go to the same server, even if `address` resolves to several.
     peer: SocketAddr,
-    cancel_token: CancelToken,
+    /// The process id and the secret for a cancel request.
+    cancel_key: (i32, i32),
     pub(super) status: Status,
 }
 
@@ -179,17 +235,32 @@ impl Connection {
             Request::CopyFail(reason) => frontend::copy_fail(reason, &mut output)?,
             Request::Terminate => frontend::terminate(&mut output),
         }
-        self.stream.write_all(&output).await?;
+        self.write(&output).await
+    }
+
+    async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.stream.write_all(bytes).await?;
         self.stream.flush().await
     }
 
     /// Returns the next event. Dropping the future loses nothing.
     pub(super) async fn receive(&mut self) -> io::Result<Event> {
         loop {
-            while let Some(message) = Message::parse(&mut self.input)? {
-                if let Some(event) = self.decode(message)? {
-                    return Ok(event);
-                }
+            let message = self.next_message().await?;
+            if let Some(event) = self.decode(message)? {
+                return Ok(event);
+            }
+        }
+    }
+
+    async fn next_message(&mut self) -> io::Result<Message> {
+        loop {
+            // postgres-protocol lacks `CopyBothResponse`, which has the format of `CopyOutResponse`.
+            if let Some(tag @ b'W') = self.input.first_mut() {
+                *tag = b'H';
+            }
+            if let Some(message) = Message::parse(&mut self.input)? {
+                return Ok(message);
             }
             self.input.reserve(READ_BYTES);
             match self.stream.read_buf(&mut self.input).await {
@@ -255,15 +326,4 @@ fn report(mut fields: ErrorFields<'_>) -> io::Result<Report> {
         }
     }
     Ok(report)
-}
-
-fn login_report(error: &DbError) -> Report {
-    Report {
-        severity: error.severity().to_owned(),
-        state: error.code().code().to_owned(),
-        message: error.message().to_owned(),
-        detail: error.detail().unwrap_or_default().to_owned(),
-        hint: error.hint().unwrap_or_default().to_owned(),
-        ..Report::default()
-    }
 }

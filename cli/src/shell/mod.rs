@@ -18,6 +18,7 @@ mod command;
 mod connection;
 mod error;
 mod input;
+pub mod migrate;
 mod output;
 mod session;
 
@@ -30,7 +31,7 @@ use std::time::Instant;
 use flotilla_sql_functions::parse::Splitter;
 
 pub use self::args::SqlArgs;
-use self::args::SqlCommand;
+use self::args::{DEFAULT_DATABASE, SqlCommand};
 use self::command::{Command, HELP};
 use self::connection::{Event, Request, Status};
 use self::error::Error;
@@ -63,7 +64,7 @@ pub async fn run(args: SqlArgs) -> ExitCode {
 }
 
 async fn connect_and_run(args: &SqlArgs) -> Result<(), Error> {
-    let (target, database) = args.target()?;
+    let (target, database) = args.connection.target(DEFAULT_DATABASE, "flotilla sql")?;
     let mut shell = Shell {
         session: Session::open(target, database).await?,
         printer: Printer::new(BufWriter::new(io::stdout()), io::stdout().is_terminal(), args.format()),

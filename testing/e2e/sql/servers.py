@@ -51,8 +51,11 @@ def postgres_program(name):
 
 
 @contextlib.contextmanager
-def postgres(dsn):
-    """Yields the connection string of a temporary PostgreSQL server, or `dsn` if that is given."""
+def postgres(dsn, address=":5432", settings=()):
+    """Yields the connection string of a temporary PostgreSQL server, or `dsn` if that is given.
+
+    The server listens on a socket in its private directory. If `address` has a host, it also accepts passwords there.
+    """
     if dsn:
         yield dsn
         return
@@ -65,13 +68,13 @@ def postgres(dsn):
             options.update(user=nobody.pw_uid, group=nobody.pw_gid, extra_groups=[])
         # The C locale sorts text by bytes, as SQLite and Flotilla do.
         initdb = [postgres_program("initdb"), "data", "-U", "root", "-A", "trust", "-E", "UTF8", "--locale=C.UTF-8", "-N"]
-        done = subprocess.run(initdb, capture_output=True, text=True, **options)
+        done = subprocess.run([*initdb, "--auth-host=scram-sha-256"], capture_output=True, text=True, **options)
         if done.returncode != 0:
             raise Failed(f"initdb failed: {done.stderr}")
-        # It listens only on a socket in its private directory.
-        command = [postgres_program("postgres"), "-D", "data", "-k", directory, "-h", "", "-p", "5432"]
-        command += ["--fsync=off", "--jit=off", "--log_min_messages=fatal"]
-        dsn = make_conninfo(host=directory, port=5432, user="root", dbname="postgres")
+        host, port = address.split(":")
+        command = [postgres_program("postgres"), "-D", "data", "-k", directory, "-h", host, "-p", port]
+        command += ["--fsync=off", "--jit=off", "--log_min_messages=fatal", *settings]
+        dsn = make_conninfo(host=directory, port=port, user="root", dbname="postgres")
         with subprocess.Popen(command, **options) as server:
             try:
                 wait_for("PostgreSQL to accept connections", lambda: accepts_connections(dsn), pause=0.2)

@@ -13,7 +13,7 @@ pub(super) const SAMPLE_ROWS: usize = 100;
 const SAMPLE_BYTES: usize = 256 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Item {
+pub(in crate::shell) enum Item {
     Statement(Statement),
     /// `\connect`, with the name of the database.
     Connect(String),
@@ -25,10 +25,10 @@ pub(super) enum Item {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Statement {
+pub(in crate::shell) struct Statement {
     /// The line on which the statement starts, from 1.
     pub(super) line: u64,
-    pub(super) sql: String,
+    pub(in crate::shell) sql: String,
     /// For `COPY FROM STDIN`, its first rows.
     pub(super) data: Option<Vec<u8>>,
 }
@@ -40,12 +40,12 @@ pub(super) fn words(sql: &str) -> impl Iterator<Item = &str> {
 
 impl Statement {
     /// Returns whether the statement starts with one of these keywords.
-    pub(super) fn starts_with(&self, keywords: &[&str]) -> bool {
+    pub(in crate::shell) fn starts_with(&self, keywords: &[&str]) -> bool {
         words(&self.sql).next().is_some_and(|first| keywords.iter().any(|keyword| first.eq_ignore_ascii_case(keyword)))
     }
 
     /// Returns whether the statement has these two words one after the other.
-    pub(super) fn has_phrase(&self, first: &str, second: &str) -> bool {
+    pub(in crate::shell) fn has_phrase(&self, first: &str, second: &str) -> bool {
         let mut pairs = words(&self.sql).zip(words(&self.sql).skip(1));
         pairs.any(|(left, right)| left.eq_ignore_ascii_case(first) && right.eq_ignore_ascii_case(second))
     }
@@ -76,7 +76,7 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn BufRead + Send>> {
 }
 
 /// Passes the items of `input` to `each`, until that returns false. Keeps only one statement or row in memory.
-pub(super) fn read(input: &mut dyn BufRead, each: &mut dyn FnMut(Item) -> bool) -> io::Result<()> {
+pub(in crate::shell) fn read(input: &mut dyn BufRead, each: &mut dyn FnMut(Item) -> bool) -> io::Result<()> {
     let (mut lines, mut splitter, mut last_line) =
         (Lines { input, number: 0, bytes: Vec::new() }, Splitter::default(), 0);
     while lines.advance()? {

@@ -9,11 +9,11 @@
 //! object is created from those of its parts that the node accepts. That finds the other unsupported parts, and lets
 //! the later statements about the object get verdicts of their own.
 
-mod dump;
+pub(super) mod dump;
 mod findings;
 mod trial;
 
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufRead, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -22,11 +22,11 @@ use clap::Args;
 use flotilla_sql_functions::parse::{STACK_BYTES, created_names, stand_in};
 use tokio::sync::mpsc;
 use tokio_postgres::Config;
-use tokio_postgres::config::SslMode;
 
 use self::dump::{Item, SAMPLE_ROWS, Statement, words};
 use self::findings::Findings;
 use self::trial::Trials;
+pub(super) use self::trial::missing_role;
 use super::connection::Target;
 use super::error::{Error, Report};
 use crate::demo::{DemoError, with_temporary_node};
@@ -45,8 +45,13 @@ pub(super) struct CheckArgs {
 /// Checks the file. The status is 1 if a statement was rejected.
 pub(super) async fn run(args: &CheckArgs) -> Result<ExitCode, Error> {
     let name = if args.file == Path::new("-") { "<stdin>".to_owned() } else { args.file.display().to_string() };
+    let input = dump::open(&args.file).map_err(|error| Error::usage(format!("cannot check {name}: {error}")))?;
+    check(&name, input).await
+}
+
+/// Checks the dump in `input`, whose name in the output is `name`. Returns the exit status.
+pub(super) async fn check(name: &str, mut input: Box<dyn BufRead + Send>) -> Result<ExitCode, Error> {
     let unreadable = |error: io::Error| Error::usage(format!("cannot check {name}: {error}"));
-    let mut input = dump::open(&args.file).map_err(unreadable)?;
     // A blocked read must not delay the removal of the node after a signal. The thread ends with the process.
     let (sender, mut items) = mpsc::channel(QUEUED_ITEMS);
     std::thread::spawn(move || {
@@ -56,9 +61,15 @@ pub(super) async fn run(args: &CheckArgs) -> Result<ExitCode, Error> {
     });
     let check = async |address: String| -> Result<bool, Error> {
         let mut config = Config::new();
-        config.user("root").ssl_mode(SslMode::Disable);
-        let trials = Trials::connect(Target { addresses: vec![address], config, tls: None, timeout: CONNECT_TIMEOUT });
-        let findings = Findings::new(BufWriter::new(io::stdout()), name.clone());
+        config.user("root");
+        let trials = Trials::connect(Target {
+            addresses: vec![address],
+            config,
+            tls: None,
+            is_tls_optional: false,
+            timeout: CONNECT_TIMEOUT,
+        });
+        let findings = Findings::new(BufWriter::new(io::stdout()), name.to_owned());
         let mut check = Check { trials: trials.await?, findings, inserts: (String::new(), 0) };
         while let Some(item) = items.recv().await {
             check.item(item.map_err(unreadable)?).await?;

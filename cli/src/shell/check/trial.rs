@@ -6,10 +6,10 @@
 use std::io;
 
 use super::dump::Statement;
+use crate::shell::args::DEFAULT_DATABASE;
 use crate::shell::connection::{Connection, Event, Request, Status, Target};
 use crate::shell::error::{Error, Report};
 
-const DEFAULT_DATABASE: &str = "flotilla";
 /// The errors that a commit may remove: the statement cannot run in a transaction block, uses an uncommitted label of
 /// an enum, or finds the session's memory full of uncommitted descriptors.
 const NEEDS_COMMIT: [&str; 3] = ["25001", "55P04", "53200"];
@@ -79,7 +79,7 @@ impl Trials {
                     return self.in_savepoint(sql, data, keeps).await;
                 }
                 is_alone = true;
-            } else if let Some(role) = missing_role(&report) {
+            } else if let Some(role) = missing_role(&report.message) {
                 // A role that exists now cannot be created again, so the loop ends.
                 if let Err(cause) = run(&mut self.admin, &format!("CREATE ROLE {}", quoted(role)), None).await? {
                     return Ok(Err(if cause.state == "42710" { report } else { cause }));
@@ -119,8 +119,8 @@ impl Trials {
 }
 
 /// Returns the name of the role whose absence is the error. A dump of one database has no `CREATE ROLE`.
-fn missing_role(report: &Report) -> Option<&str> {
-    report.message.strip_prefix("role \"")?.strip_suffix("\" does not exist")
+pub(in crate::shell) fn missing_role(message: &str) -> Option<&str> {
+    message.strip_prefix("role \"")?.strip_suffix("\" does not exist")
 }
 
 fn quoted(name: &str) -> String {

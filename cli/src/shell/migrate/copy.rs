@@ -1,0 +1,272 @@
+//! The start of a migration: its checks, the schema, and the initial copy.
+
+use std::io::Cursor;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
+
+use super::server::{Failure, Result, drop_slot, identifier, literal, persist};
+use super::source::{Table, USER_RELATIONS};
+use super::state::{Phase, Record};
+use super::{Migration, report};
+use crate::progress;
+use crate::shell::check::{self, missing_role};
+use crate::shell::connection::{Event, Request};
+
+/// The first version whose pgoutput sends the markers of `finish`.
+const VERSION_MIN: u32 = 140_000;
+/// The database to which the command connects to create another.
+const MAINTENANCE_DATABASE: &str = "postgres";
+/// The number of statements that create objects in one transaction. The commit of a schema change can take a second.
+const STATEMENTS_PER_TRANSACTION: usize = 200;
+/// The size of the messages with the data of `COPY`, in bytes.
+const CHUNK_BYTES: usize = 256 << 10;
+
+impl Migration {
+    /// Checks both databases, and creates the record. Changes nothing on the source.
+    pub(super) async fn begin(&self) -> Result<()> {
+        let identity = self.source.identity().await?;
+        self.check_source().await?;
+        report("checking the schema");
+        let dump = Cursor::new(self.source.dump(&["--schema-only"]).await?);
+        if check::check("schema", Box::new(dump)).await? != ExitCode::SUCCESS {
+            return Err(Failure::new(
+                "Flotilla would reject the statements above: remove those features from the source",
+            ));
+        }
+        let mut schema = Vec::new();
+        schema.extend(
+            self.source.statements(&["--section=pre-data"]).await?.into_iter().map(|it| (Phase::Copying, it.sql)),
+        );
+        for statement in self.source.statements(&["--section=post-data"]).await? {
+            // Adding a primary key later would rewrite the table.
+            let is_early = statement.starts_with(&["ALTER"]) && statement.has_phrase("PRIMARY", "KEY");
+            schema.push((if is_early { Phase::Copying } else { Phase::Indexing }, statement.sql));
+        }
+        let database = &self.target.database;
+        persist(async || {
+            let mut session = match self.target.connect().await {
+                Err(failure) if failure.state() == "3D000" => {
+                    let mut session = self.target.connect_with(MAINTENANCE_DATABASE, &[]).await?;
+                    session.query(&format!("CREATE DATABASE {}", identifier(database))).await?;
+                    report(&format!("created the database {database}"));
+                    self.target.connect().await?
+                }
+                session => session?,
+            };
+            // Only an administrator may set this, which applying the changes needs.
+            session.query("SET session_replication_role = replica").await?;
+            if self.has_record().await? {
+                return Ok(());
+            }
+            let object = session.value(&format!("SELECT c.relname FROM {USER_RELATIONS} LIMIT 1")).await?;
+            if !object.is_empty() {
+                return Err(Failure::new(format!(
+                    "the database {database} in Flotilla is not empty, but has {object}: drop it, or use --database"
+                )));
+            }
+            session.query("BEGIN").await?;
+            for statement in Record::create(&identity, &schema) {
+                session.query(&statement).await?;
+            }
+            session.query("COMMIT").await.map(drop)
+        })
+        .await
+    }
+
+    /// Fails with a list of all reasons why the source could not be replicated.
+    async fn check_source(&self) -> Result<()> {
+        let mut session = self.source.server.connect().await?;
+        let tables = Table::read_all(&mut session).await?;
+        let mut problems: Vec<_> =
+            tables.iter().filter_map(|table| Some(format!("table {} {}", table.name, table.problem?))).collect();
+        let conditions = [
+            (&*format!("current_setting('server_version_num')::int < {VERSION_MIN}"), "PostgreSQL is older than 14"),
+            ("current_setting('wal_level') <> 'logical'", "wal_level is not logical: set it, and restart PostgreSQL"),
+            ("pg_is_in_recovery()", "the server is a standby: name its primary"),
+            (
+                "(SELECT count(*) FROM pg_replication_slots) >= current_setting('max_replication_slots')::int",
+                "no replication slot is free: raise max_replication_slots",
+            ),
+            (
+                "EXISTS (SELECT FROM pg_largeobject_metadata)",
+                "large objects are not replicated: move them to bytea columns",
+            ),
+            (
+                "NOT (SELECT pg_has_role(datdba, 'USAGE') FROM pg_database WHERE datname = current_database())",
+                "the database belongs to another role: connect as its owner, or as a superuser",
+            ),
+        ];
+        for (condition, problem) in conditions {
+            if session.value(&format!("SELECT {condition}")).await? == "t" {
+                problems.push(problem.to_owned());
+            }
+        }
+        problems.extend(self.source.connect_for_replication().await.err().map(|failure| failure.to_string()));
+        if problems.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::new(format!("the source cannot be replicated, and was not changed:\n  {}", problems.join("\n  "))))
+    }
+
+    /// Creates the tables, and fills them from the snapshot of a new slot.
+    pub(super) async fn copy(&self, record: &mut Record) -> Result<()> {
+        self.run_statements(record, STATEMENTS_PER_TRANSACTION).await?;
+        let (name, schema) = (&record.name, self.original_schema().await?);
+        let result = persist(async || {
+            record.reload(&mut self.target.connect().await?).await?;
+            self.remove_from_source(name).await?;
+            // A table that has lost its identity since the checks must not be published.
+            self.source.check_schema(&schema, None).await?;
+            let mut session = self.source.server.connect().await?;
+            let tables = Table::read_all(&mut session).await?;
+            session.query(&Table::publish(name, &tables)).await?;
+            report("creating a replication slot, which waits for the open transactions of the source");
+            // The snapshot exists for as long as this connection stays idle.
+            let mut holder = self.source.connect_for_replication().await?;
+            let slot =
+                holder.query(&format!("CREATE_REPLICATION_SLOT {name} LOGICAL pgoutput EXPORT_SNAPSHOT")).await?;
+            let Some([_, lsn, snapshot, _]) = slot.first().map(Vec::as_slice) else {
+                return Err(Failure::new("PostgreSQL has not returned the new slot"));
+            };
+            let copy = async {
+                self.source.check_schema(&schema, Some(snapshot)).await?;
+                self.copy_tables(&tables, snapshot, record).await
+            };
+            tokio::select! {
+                biased;
+                Err(failure) = holder.receive() => Err(failure),
+                copied = copy => copied.and(lsn.parse().map_err(|error| Failure::new(format!("{error}")))),
+            }
+        })
+        .await;
+        // An `abort` may have run before the slot was created.
+        if matches!(result, Err(Failure::TakenOver)) && !self.has_record().await? {
+            self.remove_from_source(name).await?;
+        }
+        record.enter(Phase::Indexing, Some(result?), &self.target).await
+    }
+
+    async fn copy_tables(&self, tables: &[Table], snapshot: &str, record: &Record) -> Result<()> {
+        report(&format!("copying {} tables", tables.len()));
+        let bar = progress::rows_bar(tables.iter().map(|table| table.estimated_rows).sum());
+        let copy = async |table| {
+            persist(async || {
+                let mut rows = 0;
+                let result = self.copy_table(table, snapshot, record, &bar, &mut rows).await;
+                result.inspect_err(|_| bar.dec(rows))
+            })
+            .await
+        };
+        let copied =
+            stream::iter(tables).map(|table| copy(table)).buffer_unordered(self.jobs).try_collect::<()>().await;
+        bar.finish_and_clear();
+        copied.inspect(|()| report(&format!("copied {} rows", bar.position())))
+    }
+
+    /// Replaces the rows of a table in one transaction. `rows` counts those that were added to `bar`.
+    async fn copy_table(
+        &self,
+        table: &Table,
+        snapshot: &str,
+        record: &Record,
+        bar: &ProgressBar,
+        rows: &mut u64,
+    ) -> Result<()> {
+        let (mut source, mut target) = (self.source.server.connect().await?, self.target.connect().await?);
+        let (name, columns) = (&table.name, table.column_list());
+        let import =
+            format!("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT {}", literal(snapshot));
+        source.query(&import).await?;
+        source.send(Request::Query(&format!("COPY {name} ({columns}) TO STDOUT"))).await?;
+        // The table lock orders this transaction after one of an earlier attempt, whose commit may be in flight.
+        target.query(&format!("BEGIN; TRUNCATE {name}")).await?;
+        target.send(Request::Query(&format!("COPY {name} ({columns}) FROM STDIN"))).await?;
+        let (mut chunk, mut chunk_rows, mut is_last) = (Vec::new(), 0, false);
+        while !is_last {
+            match source.receive().await? {
+                Event::CopyData(row) => {
+                    chunk.extend_from_slice(&row);
+                    chunk_rows += 1;
+                }
+                event => is_last = matches!(event, Event::Ready),
+            }
+            if is_last || chunk.len() >= CHUNK_BYTES {
+                for part in chunk.chunks(CHUNK_BYTES) {
+                    target.send(Request::CopyData(part)).await?;
+                }
+                // Flotilla ignores the data that follows an error.
+                target.receive().now_or_never().transpose()?;
+                bar.inc(chunk_rows);
+                *rows += std::mem::take(&mut chunk_rows);
+                chunk.clear();
+            }
+        }
+        target.send(Request::CopyDone).await?;
+        target.response().await.error.map_or(Ok(()), Err)?;
+        record.commit(&mut target).await
+    }
+
+    /// Adds the indexes and constraints.
+    pub(super) async fn build_indexes(&self, record: &mut Record) -> Result<()> {
+        report("building indexes and checking constraints");
+        let rows = self.target.run(&format!("SELECT sum(greatest(c.reltuples, 0)) FROM {USER_RELATIONS}")).await?;
+        // On large tables, a failure must not undo many statements.
+        let is_small = rows.concat().concat().parse().is_ok_and(|rows: f64| rows < 100_000.0);
+        self.run_statements(record, if is_small { STATEMENTS_PER_TRANSACTION } else { 1 }).await?;
+        self.target.run("ANALYZE").await?;
+        record.enter(Phase::Following, None, &self.target).await
+    }
+
+    /// Runs the statements of the schema that are due in the record's phase, `count` in each transaction. Creates the
+    /// roles that they need.
+    async fn run_statements(&self, record: &Record, count: usize) -> Result<()> {
+        let due = format!(
+            "SELECT number, sql FROM flotilla_migration.statements WHERE due_in = '{:?}' ORDER BY number LIMIT {count} FOR UPDATE",
+            record.phase
+        );
+        let bar = progress::bar(None, false);
+        bar.enable_steady_tick(Duration::from_millis(200));
+        let run_next = async || {
+            let mut session = self.target.connect().await?;
+            let statements = session.query(&format!("BEGIN; {due}")).await?;
+            for statement in &statements {
+                let [number, sql] = &statement[..] else { continue };
+                bar.set_message(sql.split_whitespace().take(8).collect::<Vec<_>>().join(" "));
+                let done = format!("UPDATE flotilla_migration.statements SET due_in = NULL WHERE number = {number}");
+                let Err(failure) = session.query(&format!("{sql}\n;{done}")).await else { continue };
+                let Failure::Rejected { text, .. } = &failure else { return Err(failure) };
+                let message = text.lines().next().and_then(|line| line.split_once(":  ")).unwrap_or_default().1;
+                let role = missing_role(message).ok_or_else(|| Failure::new(format!("{failure}\nin: {sql}")))?;
+                drop(session);
+                self.target.connect().await?.query(&format!("CREATE ROLE {}", identifier(role))).await?;
+                bar.suspend(|| report(&format!("created the role {role}, which cannot log in and has no members")));
+                return Ok(true);
+            }
+            record.commit(&mut session).await.map(|()| !statements.is_empty())
+        };
+        while persist(&run_next).await? {}
+        bar.finish_and_clear();
+        Ok(())
+    }
+
+    /// Ends the stream of the slot `name` on the source, if it has one.
+    pub(super) async fn end_stream(&self, name: &str) -> Result<()> {
+        let query = format!(
+            "SELECT pg_terminate_backend(active_pid, 5000) FROM pg_replication_slots WHERE slot_name = '{name}'"
+        );
+        self.source.server.connect().await?.query(&query).await.map(drop)
+    }
+
+    /// Drops the slot and the publication `name` on the source, if they exist.
+    pub(super) async fn remove_from_source(&self, name: &str) -> Result<()> {
+        persist(async || {
+            self.end_stream(name).await?;
+            let mut session = self.source.server.connect().await?;
+            session.query(&format!("{}; DROP PUBLICATION IF EXISTS {name}", drop_slot(name))).await.map(drop)
+        })
+        .await
+    }
+}

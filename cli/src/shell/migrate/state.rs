@@ -1,0 +1,185 @@
+//! The record of a migration, in the schema `flotilla_migration` of the target database.
+//!
+//! Every transaction that a process commits in the target also updates the record, on the condition that it still has
+//! the process's token and the position that the process last saw. A change is therefore applied once, also after a
+//! crash, after an ambiguous commit, and with a second process.
+
+use std::collections::BTreeSet;
+
+use flotilla_pgoutput::Lsn;
+
+use super::Migration;
+use super::server::{Failure, Result, Server, Session, literal, persist};
+
+pub(super) const DROP: &str = "DROP SCHEMA IF EXISTS flotilla_migration CASCADE";
+
+/// How far a migration has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Phase {
+    /// The tables are being created and filled. The slot, if there is one, is of no use to another process.
+    Copying,
+    /// The tables have the rows as of the record's position.
+    Indexing,
+    Following,
+    /// `finish` may have made the source read-only, and may have begun to set up the way back.
+    Switching,
+    /// Applications may write to Flotilla.
+    Switched,
+    /// `back` may have made Flotilla read-only.
+    Returning,
+    /// Applications may write to PostgreSQL again.
+    Returned,
+}
+
+impl Phase {
+    const ALL: [Self; 7] = [
+        Self::Copying,
+        Self::Indexing,
+        Self::Following,
+        Self::Switching,
+        Self::Switched,
+        Self::Returning,
+        Self::Returned,
+    ];
+}
+
+/// The record, as the process that owns it has last seen it.
+#[derive(Clone)]
+pub(super) struct Record {
+    /// The name of the slots, the publications and the subscription.
+    pub(super) name: String,
+    token: u64,
+    pub(super) phase: Phase,
+    /// The target has the source's transactions that end at or below this position. The slot never passes it.
+    pub(super) lsn: Lsn,
+}
+
+impl Record {
+    /// Returns the statements that create the record. `schema` holds the statements of the source's schema, each with
+    /// the phase in which it runs.
+    pub(super) fn create(source: &str, schema: &[(Phase, String)]) -> Vec<String> {
+        let (name, source) = (format!("flotilla_migration_{:08x}", rand::random::<u32>()), literal(source));
+        let tables = format!(
+            "CREATE SCHEMA flotilla_migration; \
+             CREATE TABLE flotilla_migration.state (name text PRIMARY KEY, source text, token text, phase text, lsn text); \
+             CREATE TABLE flotilla_migration.statements (number int PRIMARY KEY, due_in text, sql text); \
+             INSERT INTO flotilla_migration.state VALUES ('{name}', {source}, '', '{:?}', '0/0')",
+            Phase::Copying
+        );
+        let rows = schema
+            .iter()
+            .enumerate()
+            .map(|(number, (phase, sql))| format!("({number}, '{phase:?}', {})", literal(sql)));
+        let rows: Vec<_> = rows.collect();
+        let insert = |rows: &[String]| format!("INSERT INTO flotilla_migration.statements VALUES {}", rows.join(", "));
+        [tables].into_iter().chain(rows.chunks(100).map(insert)).collect()
+    }
+
+    /// Replaces the token by that of this process. `source` identifies the source.
+    pub(super) async fn take_over(target: &Server, source: &str) -> Result<Self> {
+        let token = rand::random();
+        let update = format!(
+            "UPDATE flotilla_migration.state SET token = '{token}' WHERE source = {} RETURNING name, phase, lsn",
+            literal(source)
+        );
+        let (database, rows) = (&target.database, target.run(&update).await.map_err(|it| explain_absence(it, target))?);
+        let other = || Failure::new(format!("the migration into the database {database} has another source"));
+        Self::from_row(rows.first().ok_or_else(other)?, token)
+    }
+
+    /// Returns the stored phase. Does not retry, so that a wrong address is reported.
+    pub(super) async fn phase(target: &Server) -> Result<Phase> {
+        let read =
+            async { target.connect().await?.query("SELECT name, phase, lsn FROM flotilla_migration.state").await };
+        Ok(Self::from_row(&read.await.map_err(|it| explain_absence(it, target))?.concat(), 0)?.phase)
+    }
+
+    /// Returns the record with another position.
+    pub(super) fn at(&self, lsn: Lsn) -> Self {
+        Self { lsn, ..self.clone() }
+    }
+
+    fn from_row(row: &[String], token: u64) -> Result<Self> {
+        let parse = || {
+            let [name, phase, lsn] = row else { return None };
+            let phase = Phase::ALL.into_iter().find(|known| format!("{known:?}") == *phase)?;
+            // The name is used in statements without quotes.
+            let name =
+                Some(name.clone()).filter(|it| it.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'))?;
+            Some(Self { name, token, phase, lsn: lsn.parse().ok()? })
+        };
+        parse().ok_or_else(|| Failure::new("the table flotilla_migration.state was changed by hand"))
+    }
+
+    /// Reads the record again, after any commit that is still in flight. Fails if another process has taken over.
+    pub(super) async fn reload(&self, session: &mut Session) -> Result<Self> {
+        let query =
+            format!("SELECT name, phase, lsn FROM flotilla_migration.state WHERE token = '{}' FOR UPDATE", self.token);
+        match session.query(&query).await {
+            Ok(rows) => Self::from_row(rows.first().ok_or(Failure::TakenOver)?, self.token),
+            Err(failure) if matches!(failure.state(), "42P01" | "3F000") => Err(Failure::TakenOver),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Replaces the stored record by `next` within the transaction of `session`. Fails with a transient error unless it
+    /// equals `self`. The caller must then reload it.
+    pub(super) async fn replace(&self, next: &Self, session: &mut Session) -> Result<()> {
+        let Self { token, phase, lsn, .. } = self;
+        let update = format!(
+            "UPDATE flotilla_migration.state SET phase = '{:?}', lsn = '{}' \
+             WHERE token = '{token}' AND phase = '{phase:?}' AND lsn = '{lsn}' RETURNING name",
+            next.phase, next.lsn
+        );
+        match session.query(&update).await {
+            Ok(rows) if rows.is_empty() => {
+                self.reload(session).await.and(Err(Failure::Transient("a commit was late".to_owned())))
+            }
+            Err(failure) if matches!(failure.state(), "42P01" | "3F000") => Err(Failure::TakenOver),
+            result => result.map(drop),
+        }
+    }
+
+    /// Commits the transaction of `session`, unless another process has taken over.
+    pub(super) async fn commit(&self, session: &mut Session) -> Result<()> {
+        self.replace(self, session).await?;
+        session.query("COMMIT").await.map(drop)
+    }
+
+    /// Stores a new phase, and with `lsn` a new position.
+    pub(super) async fn enter(&mut self, phase: Phase, lsn: Option<Lsn>, target: &Server) -> Result<()> {
+        let store = async || {
+            let mut session = target.connect().await?;
+            let current = self.reload(&mut session).await?;
+            let next = Self { phase, lsn: lsn.unwrap_or(current.lsn), ..current.clone() };
+            current.replace(&next, &mut session).await.map(|()| next)
+        };
+        *self = persist(store).await?;
+        Ok(())
+    }
+}
+
+fn explain_absence(failure: Failure, target: &Server) -> Failure {
+    match failure.state() {
+        "42P01" | "3F000" | "3D000" => {
+            Failure::new(format!("there is no migration into the database {}", target.database))
+        }
+        _ => failure,
+    }
+}
+
+impl Migration {
+    /// Returns whether a migration has begun. Does not retry, so that a wrong address is reported.
+    pub(super) async fn has_record(&self) -> Result<bool> {
+        match self.target.connect().await {
+            Ok(mut session) => Ok(!session.value("SELECT to_regclass('flotilla_migration.state')").await?.is_empty()),
+            Err(failure) if failure.state() == "3D000" => Ok(false),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Returns the statements of the schema that the source had when the migration began.
+    pub(super) async fn original_schema(&self) -> Result<BTreeSet<String>> {
+        Ok(self.target.run("SELECT sql FROM flotilla_migration.statements").await?.into_iter().flatten().collect())
+    }
+}

@@ -1,0 +1,218 @@
+"""`flotilla migrate`: a database moves in and back under load, while nodes and the command are killed."""
+
+import contextlib
+import pathlib
+import random
+import re
+import threading
+import time
+
+import psycopg
+
+import check_gitea
+import harness
+from cluster import in_background, require, reserve_address
+from sites import PASSWORD
+from sql_cluster import say
+
+FOLLOWING = "following the source"
+DOCUMENTS = '"Odd Schema"."Documents"'
+# `{columns}` becomes those of `samples` that can be written.
+WRITES = [
+    "INSERT INTO samples ({columns}) SELECT {columns} FROM samples WHERE id <= 3",
+    "UPDATE samples SET i4 = id, b = NOT b WHERE id > 3 AND id % 2 = 0",
+    "DELETE FROM samples WHERE id > 3 AND id % 5 <> 0",
+    f"UPDATE {DOCUMENTS} SET rank = -rank; UPDATE {DOCUMENTS} SET rank = 7 + rank",
+    f"UPDATE {DOCUMENTS} SET id = id + 100 WHERE id = (SELECT min(id) FROM {DOCUMENTS})",
+    "INSERT INTO tags SELECT 'copy', n % 2 FROM generate_series(1, 5) n",
+    "UPDATE tags SET weight = weight + 1, name = nullif(name, 'copy') WHERE weight < 2",
+    "DELETE FROM tags WHERE weight = 2",
+    "TRUNCATE notes",
+    "INSERT INTO notes SELECT max(id), 'Last' FROM receipts ON CONFLICT DO NOTHING",
+]
+BALANCES = """SELECT (SELECT sum(abalance) FROM pgbench_accounts), (SELECT sum(tbalance) FROM pgbench_tellers),
+    (SELECT sum(bbalance) FROM pgbench_branches), (SELECT coalesce(sum(delta), 0) FROM pgbench_history)"""
+
+
+class Load:
+    """Writes to `database`, and keeps trying while that rejects writes. Remembers the acknowledged receipts."""
+
+    def __init__(self, workspace, database, rate):
+        self.workspace, self.database, self.rate = workspace, database, rate
+        self.receipts, self.is_stopping = [], threading.Event()
+        self.tasks = [in_background(self.run_pgbench), in_background(self.write)]
+
+    def run_pgbench(self):
+        while not self.is_stopping.wait(0.5):
+            options = ["--no-vacuum", "--client=4", f"--rate={self.rate}", "--time=5", "--max-tries=10"]
+            self.workspace.attempt("pgbench", *options, self.database.url)
+
+    def write(self):
+        names = """SELECT string_agg(attname, ', ') FROM pg_attribute
+            WHERE attrelid = 'samples'::regclass AND attnum > 1 AND attgenerated = ''"""
+        columns = self.database.value(names)
+        while not self.is_stopping.wait(0.1):
+            lost = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
+            with contextlib.suppress(*lost), self.database.connect() as connection:
+                self.receipts += connection.execute("INSERT INTO receipts DEFAULT VALUES RETURNING id").fetchone()
+                connection.execute(random.choice(WRITES).format(columns=columns))
+                if self.database.addresses[1:] == []:
+                    # Only PostgreSQL can change one of several equal rows.
+                    connection.execute("DELETE FROM tags WHERE ctid = (SELECT max(ctid) FROM tags)")
+
+    def await_writes(self, cluster):
+        count = len(self.receipts) + 5
+        cluster.wait("more writes", lambda: len(self.receipts) >= count or self.tasks[1].done() and self.tasks[1].result())
+
+    def stop(self):
+        self.is_stopping.set()
+        for task in self.tasks:
+            task.result()
+        return self.receipts
+
+
+def expect_failure(sites, command, *messages):
+    status, output = sites.workspace.attempt(*command)
+    require(status != 0 and all(text in output for text in messages), f"expected {messages}, got {status}:\n{output}")
+
+
+def kill_after(sites, command, text, seconds=0):
+    """Runs a command, and kills it up to `seconds` after it has printed `text`."""
+    with sites.workspace.server(*command) as program:
+        has_printed = lambda: text in program.output() or require(program.process.poll() is None, program.tail())
+        sites.cluster.wait(f"`migrate` to print '{text}'", has_printed, pause=0.01)
+        time.sleep(random.uniform(0, seconds))
+    sites.counts["command_kills"] += 1
+
+
+def check_balances(sites, database):
+    sums = database.query(BALANCES)[0]
+    require(len(set(sums)) == 1, f"a snapshot of the copy has the balances {sums}")
+    sites.counts["snapshots"] += 1
+
+
+def await_following(program):
+    program.wait_for("the copy", lambda: FOLLOWING in program.output(), seconds=3600)
+
+
+def switch(sites, command):
+    """Runs `finish` or `back`, and returns the seconds for which it has stopped writes, without the checksums."""
+    output = sites.workspace.run(*command)
+    total, checksums = re.search(r"stopped for ([0-9.]+) s, of which the checksums took ([0-9.]+) s", output).groups()
+    say(f"{command[2]}: writes stopped for {total} s, with {checksums} s for the checksums")
+    return round(float(total) - float(checksums), 1)
+
+
+def move_in(sites, load, migrate):
+    source, target = sites.postgres("shop"), sites.flotilla("shop")
+    for text, seconds in [("created the database", 1), ("creating a replication slot", 0.1), ("copying", 3)]:
+        kill_after(sites, migrate(), text, seconds)
+    with sites.workspace.server(*migrate()) as program:
+        program.wait_for("the copy to start", lambda: "copying" in program.output())
+        sites.kill_node()
+        program.wait_for("the copy", lambda: "building indexes" in program.output(), seconds=3600)
+    for _ in range(3):
+        with sites.workspace.server(*migrate()) as program:
+            await_following(program)
+            sites.kill_node()
+            check_balances(sites, target)
+            program.wait_for("a report of the lag", lambda: "lag" in program.output())
+    sites.counts["command_kills"] += 4
+
+    with sites.workspace.server(*migrate()) as program:
+        await_following(program)
+        source.query("CREATE TABLE late (id int)")
+        require(program.process.wait(300) != 0 and "CREATE TABLE public.late" in program.output(), program.tail())
+    expect_failure(sites, migrate("finish"), "the schema of the source has changed")
+    source.query("DROP TABLE late")
+
+    target.query("INSERT INTO tags VALUES ('only here', 9)")
+    expect_failure(sites, migrate("finish", "--way-back", target.url), "tags", "differs", "PostgreSQL takes writes")
+    load.await_writes(sites.cluster)
+    target.query("DELETE FROM tags WHERE weight = 9")
+    kill_after(sites, migrate("finish", "--way-back", target.url), "comparing checksums")
+    load.await_writes(sites.cluster)
+    return switch(sites, migrate("finish", "--way-back", target.url))
+
+
+def round_trip(sites, arguments):
+    source, target = sites.postgres("shop", create=True), sites.flotilla("shop")
+    migrate = lambda *words: sites.migrate("shop", *words)
+    source.pgbench("--initialize", "--foreign-keys", f"--scale={max(1, arguments.rows // 100_000)}")
+    source.query(pathlib.Path(__file__).with_name("shop.sql").read_text())
+    expect_failure(sites, migrate(), "pgbench_history", "REPLICA IDENTITY FULL", "was not changed")
+    require(source.value("SELECT count(*) FROM pg_publication") == 0, "a rejected migration has left a publication")
+    source.query("ALTER TABLE pgbench_history REPLICA IDENTITY FULL")
+
+    load = Load(sites.workspace, source, arguments.rate)
+    sites.counts["finish_seconds"] = move_in(sites, load, migrate)
+    receipts = load.stop()
+    require(source.digests() == target.digests(), "the databases differ after `finish`")
+
+    load = Load(sites.workspace, target, arguments.rate)
+    for _ in range(3):
+        load.await_writes(sites.cluster)
+        sites.kill_node()
+        check_balances(sites, source)
+    target.query("CREATE TABLE late (id int)")
+    expect_failure(sites, migrate("back"), "late")
+    target.query("DROP TABLE late")
+    kill_after(sites, migrate("back"), "comparing checksums")
+    sites.counts["back_seconds"] = switch(sites, migrate("back"))
+    receipts += load.stop()
+    require(source.digests() == target.digests(), "the databases differ after `back`")
+    require(not sites.leftovers("shop"), f"the migration has left {sites.leftovers('shop')}")
+    check_balances(sites, source)
+
+    receipts.append(source.value("INSERT INTO receipts DEFAULT VALUES RETURNING id"))
+    require(len(set(receipts)) == len(receipts), "a sequence has repeated a value")
+    sites.counts["transfers"] = source.value("SELECT count(*) FROM pgbench_history")
+    sites.counts["receipts"] = len(receipts)
+    sites.counts["lost"] += len(set(receipts) - {number for (number,) in source.query("SELECT id FROM receipts")})
+
+
+def abort(sites, _):
+    source = sites.postgres("given_up", create=True)
+    source.query("CREATE TABLE t AS SELECT 1 AS id; ALTER TABLE t ADD PRIMARY KEY (id)")
+    with sites.workspace.server(*sites.migrate("given_up")) as program:
+        await_following(program)
+        sites.workspace.run(*sites.migrate("given_up", "abort"))
+        program.process.wait(60)
+    require(not sites.leftovers("given_up"), f"`abort` has left {sites.leftovers('given_up')}")
+    source.query("UPDATE t SET id = 2")
+
+
+def gitea(sites, _):
+    """Gitea takes requests during the copy, and is restarted with Flotilla's address after the switch."""
+    source, target, address = sites.postgres("gitea", create=True), sites.flotilla("gitea"), reserve_address()
+    workspace, api = harness.Workspace(sites.workspace.folder / "gitea"), check_gitea.Api(address)
+    workspace.variables["PGPASSWORD"] = PASSWORD
+
+    def configure(database):
+        host, port = address.split(":")
+        named = harness.Database(f"postgresql://root@{database.addresses[0]}/gitea")
+        text = check_gitea.CONFIG.format(folder=workspace.folder, database=named, host=host, port=port)
+        return ["gitea", "--config", workspace.write("app.ini", text.replace("[server]", f"PASSWD = {PASSWORD}\n[server]"))]
+
+    program = configure(source)
+    workspace.run(*program, "migrate")
+    account = ["--username", check_gitea.USER, "--password", check_gitea.PASSWORD, "--email", "ann@example.com"]
+    workspace.run(*program, "admin", "user", "create", "--admin", "--must-change-password=false", *account)
+    for (table,) in source.query("SELECT oid::regclass FROM pg_class c WHERE relnamespace = 2200 AND relkind = 'r' "
+                                 "AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary)"):
+        source.query(f"ALTER TABLE {table} REPLICA IDENTITY FULL")
+    path, numbers = f"/repos/{check_gitea.USER}/moved/issues", []
+    with workspace.server(*program, "web") as server, sites.workspace.server(*sites.migrate("gitea")) as migration:
+        server.wait_for("Gitea to serve", lambda: api("GET", "/version"))
+        api("POST", "/user/repos", name="moved", auto_init=True)
+        open_issue = lambda: numbers.append(api("POST", path, title="Before the switch")["number"])
+        migration.wait_for("the copy", lambda: open_issue() or FOLLOWING in migration.output(), seconds=3600)
+        open_issue()
+        switch(sites, sites.migrate("gitea", "finish"))
+    target.query("ALTER DATABASE gitea SET default_transaction_isolation = 'read committed'")
+    with workspace.server(*configure(target), "web") as server:
+        server.wait_for("Gitea to serve", lambda: api("GET", "/version"))
+        require(api("POST", path, title="After the switch")["number"] == numbers[-1] + 1, "an issue number is wrong")
+        sites.counts["lost"] += sum(api("GET", f"{path}/{n}")["title"] != "Before the switch" for n in numbers)
+        say(f"Gitea has {len(numbers)} issues from PostgreSQL, and in Flotilla: {check_gitea.work(api)}")
+    require(not sites.leftovers("gitea"), f"`finish` has left {sites.leftovers('gitea')}")
