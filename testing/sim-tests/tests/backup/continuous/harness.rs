@@ -87,6 +87,11 @@ impl BackupCluster {
         self.ok(read_standby(&self.router(), self.deadline()))
     }
 
+    #[track_caller]
+    pub(super) fn await_standby_status(&mut self, text: &str) {
+        self.wait_until(|sim| sim.standby().is_some_and(|it| sim.job(it.job).progress.status.contains(text)));
+    }
+
     pub(super) fn request_promotion(&mut self, options: PromoteOptions) -> Result<Standby, SystemError> {
         self.request(async |node, deadline| node.backups.promote(options, deadline).await)
     }

@@ -132,7 +132,7 @@ fn demotion_waits_for_the_files_of_a_new_log_job() {
     assert_contains(sim.job(job).progress.status, "waiting for the continuous backup");
     sim.storage.heal();
     assert_eq!(sim.demote(), job);
-    assert_eq!(sim.restored(None), sim.content(DATA));
+    assert_eq!(sim.another().restored(None), sim.content(DATA));
 }
 
 #[test]
@@ -187,8 +187,7 @@ fn delayed_standby_applies_all_changes_before_damage() {
     files.iter_mut().filter(|(path, _)| is_data(path) && !known.contains(path)).for_each(|(_, it)| it.truncate(9));
     pair.primary.storage.set_files(files);
     pair.standby.request_promotion(PromoteOptions { latest: true, ..FORCE }).unwrap();
-    pair.standby.advance(20 * SECOND);
-    assert_contains(pair.status(), "use --as-of");
+    pair.standby.await_standby_status("use --as-of");
     let as_of = pair.standby.standby().map(|standby| standby.applied);
     pair.standby.promote(PromoteOptions { as_of, ..FORCE });
     assert_eq!(pair.standby.content(DATA), content);
@@ -348,20 +347,23 @@ fn standby_stops_at_damage_and_at_a_gap_and_can_still_be_promoted() {
     pair.catch_up();
     let (content, known) = (pair.primary.content(DATA), pair.primary.paths(""));
     pair.primary.fill(30, 1);
+    // The gap below needs a later segment than the damaged one.
+    pair.primary.await_log();
     pair.primary.await_log();
     let mut files = pair.primary.storage.files();
     let is_new = |path: &String| is_data(path) && !known.contains(path);
     files.iter_mut().filter(|(path, _)| is_new(path)).skip(3).for_each(|(_, content)| content.truncate(9));
     pair.primary.storage.set_files(files.clone());
-    pair.standby.advance(10 * SECOND);
-    assert_contains(pair.status(), "is truncated");
+    pair.standby.await_standby_status("is truncated");
     assert_contains(pair.status(), "use --as-of");
 
     let newest = files.keys().rfind(|path| path.starts_with("segments/") && path.ends_with("_0")).unwrap().clone();
-    files.retain(|path, _| !path.starts_with("segments/") || known.contains(path) || *path == newest);
+    let applied = std::time::UNIX_EPOCH + pair.standby.standby().unwrap().applied.since(Timestamp::ZERO);
+    let applied = humantime::format_rfc3339_millis(applied).to_string().replace(':', "-");
+    let is_applied = |path: &str| path.split('_').nth(1) <= Some(&applied);
+    files.retain(|path, _| !path.starts_with("segments/") || is_applied(path) || *path == newest);
     pair.primary.storage.set_files(files);
-    pair.standby.advance(10 * SECOND);
-    assert_contains(pair.status(), "has a gap from");
+    pair.standby.await_standby_status("has a gap from");
     assert_contains(pair.standby.request_promotion(FORCE).unwrap_err(), "has a gap from");
     let as_of = pair.standby.standby().map(|standby| standby.applied);
     pair.standby.promote(PromoteOptions { as_of, ..FORCE });
