@@ -81,6 +81,12 @@ impl GcTtls {
         self.longest(span, cluster_ttl)
     }
 
+    /// Returns the shortest TTL of any key.
+    #[must_use]
+    pub fn shortest(&self, cluster_ttl: Duration) -> Duration {
+        self.0.iter().filter_map(|(_, ttl)| ttl.map(GcTtl::get)).fold(cluster_ttl, Duration::min)
+    }
+
     fn longest(&self, span: &KeySpan, cluster_ttl: Duration) -> Duration {
         let (before, after) = self.0.split_at(self.0.partition_point(|(key, _)| *key <= span.start));
         let or_cluster = |ttl: Option<GcTtl>| ttl.map_or(cluster_ttl, GcTtl::get);

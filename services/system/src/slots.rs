@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::events::{Event, EventLog};
 use crate::records::{self, Transaction};
-use crate::{SystemError, settings};
+use crate::{SystemError, policies, settings};
 
 const PREFIX: &str = "slots/";
 const OWNER_PREFIX: &str = "slot ";
@@ -185,13 +185,14 @@ pub async fn enforce_limits(
         return Ok(());
     }
     let (settings, now) = (settings::read(router, deadline).await?, Timestamp::from_wall(records::now(router)));
-    let holds_garbage = |slot: &Slot| now.since(slot.confirmed) > settings.gc_ttl;
+    let ttl = policies::read(router, deadline).await?.gc_ttls().shortest(settings.gc_ttl);
+    let holds_garbage = |slot: &Slot| now.since(slot.confirmed) > ttl;
     let is_disk_low = slots.iter().any(holds_garbage) && is_disk_low.await;
     for slot in &slots {
         let reason = if now.since(slot.confirmed) > settings.slots_max_lag {
             format!("it lagged by more than slots.max_lag, {}", format_duration(settings.slots_max_lag))
         } else if is_disk_low && holds_garbage(slot) {
-            "it lagged by more than gc.ttl while a disk was nearly full".to_owned()
+            format!("it lagged by more than a GC TTL, {}, while a disk was nearly full", format_duration(ttl))
         } else {
             continue;
         };

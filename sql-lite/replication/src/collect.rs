@@ -7,7 +7,7 @@ use flotilla_kv::Router;
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::codec::{IndexCodec, RowDecoder, write_datum};
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::schema::{Fragment, Index, Oid, Table};
+use flotilla_sql_types::schema::{ColumnId, Fragment, Index, Oid, Table};
 use flotilla_types::{Change, Key, SafetyRule, Timestamp};
 
 use crate::compare::Comparison;
@@ -26,8 +26,9 @@ pub(crate) struct Collector<'a> {
     pub(crate) bytes_max: u64,
 }
 
-/// The decoder of [`unique_positions`], by the position of the schema. `None` if there are no such columns.
-type UniqueDecoders = BTreeMap<usize, Option<RowDecoder>>;
+/// The decoder of [`unique_columns`], by the position of the schema and whether the change is at its start. `None` if
+/// there are no such columns.
+type UniqueDecoders = BTreeMap<(usize, bool), Option<RowDecoder>>;
 
 impl Collector<'_> {
     pub(crate) async fn run(mut self, feed: &mut Feed) -> Result<Records> {
@@ -65,7 +66,7 @@ impl Collector<'_> {
     }
 
     /// Adds all rows that the table has after the schema change as insertions.
-    async fn add_rows(&mut self, id: Oid, schema: &Schema, is_truncated: bool) -> Result<()> {
+    pub(crate) async fn add_rows(&mut self, id: Oid, schema: &Schema, is_truncated: bool) -> Result<()> {
         let group = |kind| Group { timestamp: schema.from, kind, table: id };
         if is_truncated {
             self.push(Record { group: group(Kind::Truncate), key: &[], old: &[], new: &[] }).await?;
@@ -143,12 +144,17 @@ impl Collector<'_> {
     ) -> Result<bool> {
         let position = position_at(self.schemas, change.timestamp);
         let (schema, env) = (&self.schemas[position], &self.schemas[position].env);
-        if let Some(table) = schema.table(id).filter(|_| !decoders.contains_key(&position)) {
-            let (positions, codec) = (unique_positions(table), IndexCodec::new(table, table.primary_index()));
+        // The transaction of a schema change may have relied on an index that it has then dropped.
+        let earlier = self.schemas[position_at(self.schemas, change.timestamp.prev())].table(id);
+        let key = (position, change.timestamp == schema.from);
+        if let Some(table) = schema.table(id).filter(|_| !decoders.contains_key(&key)) {
+            let ids: BTreeSet<_> = earlier.into_iter().chain([table]).flat_map(|table| unique_columns(table)).collect();
+            let positions = table.visible_columns().filter(|(_, column)| ids.contains(&column.id)).map(|(at, _)| at);
+            let (positions, codec) = (Vec::from_iter(positions), IndexCodec::new(table, table.primary_index()));
             let decoder = (!positions.is_empty()).then(|| codec.decoder(&positions, &env.statement_memory));
-            decoders.insert(position, decoder.transpose()?);
+            decoders.insert(key, decoder.transpose()?);
         }
-        let Some(Some(decoder)) = decoders.get(&position) else { return Ok(false) };
+        let Some(Some(decoder)) = decoders.get(&key) else { return Ok(false) };
         let [old, new] = rows.map(|row| exact_values(decoder, &change.key, row, env));
         Ok(old? != new? && self.router.follows(SafetyRule::PublishSwaps))
     }
@@ -170,14 +176,14 @@ impl Collector<'_> {
     }
 }
 
-/// Returns the positions of the columns on which the entries of the unique secondary indexes depend.
-pub(crate) fn unique_positions(table: &Table) -> Vec<usize> {
+/// Returns the columns on which the entries of the unique secondary indexes depend.
+pub(crate) fn unique_columns(table: &Table) -> impl Iterator<Item = ColumnId> {
     let unique = || table.indexes[1..].iter().filter(|index| index.unique);
     let expressions = || unique().flat_map(Index::expressions);
     let used: BTreeSet<_> =
         unique().flat_map(Index::key_columns).chain(expressions().flat_map(|it| it.columns())).collect();
     let uses_all = expressions().any(|expr| expr.0.contains(&Fragment::Row));
-    table.visible_columns().filter(|(_, column)| uses_all || used.contains(&column.id)).map(|(at, _)| at).collect()
+    table.visible_columns().map(|(_, column)| column.id).filter(move |id| uses_all || used.contains(id))
 }
 
 /// Returns bytes that are equal for two rows only if the values that `decoder` selects are identical.

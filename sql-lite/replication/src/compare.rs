@@ -7,17 +7,17 @@
 use std::collections::BTreeSet;
 
 use bytes::{Buf, Bytes};
-use flotilla_pgoutput::{Identity, Value};
+use flotilla_pgoutput::Value;
 use flotilla_sql_exec::spill::Sorter;
 use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{ColumnId, Oid, Table};
 use sha2::{Digest, Sha256};
 
-use crate::collect::{Collector, unique_positions};
+use crate::collect::{Collector, unique_columns};
 use crate::encode::TableFormat;
 use crate::feed;
 use crate::record::{Group, Kind, Record};
-use crate::schemas::{Schema, added_columns, rows_span, sent_columns};
+use crate::schemas::{Schema, added_columns, key_columns, rows_span, sent_columns};
 
 /// The byte after the hash in a key. The new rows of a hash come first.
 const NEW: u8 = 0;
@@ -28,9 +28,11 @@ const OLD: u8 = 1;
 enum Kept {
     Nothing,
     Update,
-    /// A deletion and an insertion. The subscriber's values in the added columns are unknown, so an update could not
-    /// identify the row by them, and might collide with them in a unique index.
+    /// A deletion and an insertion. The subscriber's values in the added columns are unknown, so an update might collide
+    /// with them in a unique index.
     Replacement,
+    /// An insertion, after a truncation of the table. Without a key, those values also keep a deletion from finding it.
+    Truncation,
 }
 
 pub(crate) struct Comparison<'a> {
@@ -62,23 +64,26 @@ impl<'a> Comparison<'a> {
     pub(crate) fn new(id: Oid, before: &'a Schema, after: &'a Schema) -> Result<Self> {
         let (old, new) = (table_in(before, id)?, table_in(after, id)?);
         let ids = |table| sent_columns(table).map(|(_, column)| column.id).collect::<BTreeSet<_>>();
-        let (common, relation) = (&ids(old) & &ids(new), TableFormat::new(new, &after.env)?.relation);
-        let mut identity = sent_columns(new).zip(&relation.columns).filter(|(_, sent)| sent.is_key);
-        let is_unique = |position: &usize| !common.contains(&new.columns[*position].id);
+        let (common, actions) = (&ids(old) & &ids(new), after.published[&id]);
+        let keeps_key = key_columns(new).is_some_and(|key| key.is_subset(&common) && key_columns(old) == Some(key));
         let kept = if added_columns(old, new).is_empty() {
             Kept::Nothing
-        } else if relation.identity != Identity::Full
-            && identity.all(|((_, column), _)| common.contains(&column.id))
-            && !unique_positions(new).iter().any(is_unique)
-        {
+        } else if keeps_key && unique_columns(new).all(|id| common.contains(&id) || old.column(id).is_ok()) {
             Kept::Update
-        } else {
+        } else if keeps_key && actions.insert && actions.delete {
             Kept::Replacement
+        } else if !keeps_key && actions.insert && actions.truncate {
+            Kept::Truncation
+        } else {
+            Kept::Nothing
         };
         Ok(Self { id, schemas: [before, after], common, kept })
     }
 
     pub(crate) async fn run(&self, collector: &mut Collector<'_>) -> Result<()> {
+        if self.kept == Kept::Truncation {
+            return collector.add_rows(self.id, self.schemas[1], true).await;
+        }
         let mut sorter = Sorter::new(&self.schemas[1].env);
         for side in [NEW, OLD] {
             self.add_side(side, &mut sorter, collector).await?;

@@ -8,7 +8,7 @@ use flotilla_pgoutput::{Column, Identity, Lsn, Message, Relation, Row, ServerMes
 use flotilla_sql_exec::spill::Sorted;
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::codec::{IndexCodec, RowDecoder};
-use flotilla_sql_types::error::{Result, SqlError};
+use flotilla_sql_types::error::{Result, SqlError, SqlState};
 use flotilla_sql_types::schema::{Oid, ReplicaIdentity, Table};
 use flotilla_sql_types::value::{Datum, Type, to_text};
 use flotilla_types::{Key, Timestamp};
@@ -109,6 +109,7 @@ impl TableFormat {
                 .any(|(column, (old, new))| column.is_key && old != new)
         };
         let old = may_differ.then(|| self.identity(record)).transpose()?.filter(|old| is_whole || differs(old));
+        let old = old.or_else(|| is_whole.then(|| new.clone()));
         Ok(Message::Update { table: self.relation.id, old, is_whole, new })
     }
 }
@@ -196,7 +197,15 @@ impl Round {
                 format.types.iter().cloned().chain([relation]).for_each(|message| batch.push(Lsn(0), message));
             }
             sent.insert(table, Arc::clone(&format.relation));
-            let message = self.take_change(group, &format, &mut truncated).await?;
+            let message = self.take_change(group, &format, &mut truncated).await.map_err(|error| {
+                if error.state != SqlState::PROGRAM_LIMIT_EXCEEDED {
+                    return error;
+                }
+                let (name, lsn) = (&format.relation.name, tick.end_lsn());
+                error.with_hint(format!(
+                    "The row is in table {name}. To skip its transaction, advance the slot to {lsn}."
+                ))
+            })?;
             if let Some((message, (_, count))) = message.zip(self.open.as_mut()) {
                 *count += 1;
                 batch.push(tick.change_lsn(*count), message);

@@ -3,7 +3,7 @@
 //! A round is an interval of whole, resolved ticks. Its changes are collected and sorted before the first is sent. It
 //! is normally the second since the last round. For a backlog it is as long as the temporary files allow.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub(crate) struct Publisher {
     feed: Feed,
     /// The last tick whose messages have all been returned.
     position: Tick,
-    /// The catalog at the end of the last round.
+    /// The catalog of the last round, unless that had a schema change.
     schema: Option<Schema>,
     round: Option<Round>,
     /// Maximum length of the next round. It is halved when a round is too large, and doubles otherwise.
@@ -45,6 +45,11 @@ pub(crate) struct Publisher {
     sent: SentRelations,
     /// The versions of the catalog and of the roles for which the privileges were last checked.
     authorized: Option<(SnapshotIdentity, u64)>,
+    /// The published tables that have been dropped since the round, each in a catalog with its last privileges, and the
+    /// time of that.
+    dropped: BTreeMap<Oid, (Snapshot, Timestamp)>,
+    /// The version of the catalog for which that is complete.
+    searched: Option<SnapshotIdentity>,
 }
 
 impl Publisher {
@@ -69,6 +74,8 @@ impl Publisher {
             next_round: Duration::ZERO,
             sent: SentRelations::new(),
             authorized: None,
+            dropped: BTreeMap::new(),
+            searched: None,
         };
         publisher.authorize().await.map(|_| publisher)
     }
@@ -81,11 +88,13 @@ impl Publisher {
             None => self.begin_round().await?,
         };
         let (current, roles) = self.authorize().await?;
+        self.find_dropped(&round, &current).await?;
         let (consumer, time) = (&self.consumer, micros(self.consumer.router.clock().physical()));
-        // The privileges on a table that no longer exists are those that it had at the time of the change.
-        let authorize = |schema: &Schema, id| match current.table(id) {
-            Some(_) => check_table(consumer, &current, None, &roles, id),
-            None => check_table(consumer, &schema.env.snapshot, Some(schema.from), &roles, id),
+        let authorize = |schema: &Schema, id| match (current.table(id), self.dropped.get(&id)) {
+            (None, Some((last, at))) => check_table(consumer, last, Some(*at), &roles, id),
+            // The node's cache does not have the table yet.
+            (None, None) => check_table(consumer, &schema.env.snapshot, Some(schema.from), &roles, id),
+            (Some(_), _) => check_table(consumer, &current, None, &roles, id),
         };
         let mut batch = Batch { position: self.position, time, ..Batch::default() };
         if !round.fill(&mut batch, &mut self.sent, &authorize).await? {
@@ -110,10 +119,38 @@ impl Publisher {
         Ok((current, roles))
     }
 
-    async fn schema_at(&self, at: Timestamp) -> Result<Schema> {
-        let snapshot = self.consumer.catalog.snapshot_at(at, deadline(&self.consumer.router)).await?;
+    /// Adds the tables of `round` that `current` lacks to `self.dropped`.
+    async fn find_dropped(&mut self, round: &Round, current: &Snapshot) -> Result<()> {
+        let identity = Some(current.identity().clone());
+        if std::mem::replace(&mut self.searched, identity.clone()) == identity {
+            return Ok(());
+        }
+        let is_new = |id: &Oid| current.table(*id).is_none() && !self.dropped.contains_key(id);
+        let ids: BTreeSet<_> =
+            round.schemas.iter().flat_map(|it| it.published.keys().copied()).filter(is_new).collect();
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let Consumer { catalog, router, .. } = &self.consumer;
+        let (present, mut last) = (catalog.present(deadline(router)).await?, BTreeMap::new());
+        let mut history = catalog.history(&Vec::from_iter(ids), round.schemas[0].from, deadline(router)).await?;
+        while let Some(at) = history.next_change(present).await? {
+            for (id, descriptor) in history.take(at)? {
+                if let Some(descriptor) = descriptor {
+                    last.insert(id, descriptor);
+                } else if let Some(schema) = round.schemas.iter().rfind(|schema| schema.table(id).is_some()) {
+                    let mut snapshot = schema.env.snapshot.clone();
+                    last.remove(&id).into_iter().for_each(|descriptor| snapshot.insert(descriptor));
+                    self.dropped.insert(id, (snapshot, at));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn schema(&self, snapshot: Snapshot, from: Timestamp) -> Schema {
         let published = Arc::new(self.subscription.tables(&snapshot));
-        Ok(Schema { from: at, env: self.consumer.env.with(|env| env.snapshot = snapshot), published })
+        Schema { from, env: self.consumer.env.with(|env| env.snapshot = snapshot), published }
     }
 
     async fn begin_round(&mut self) -> Result<Round> {
@@ -126,7 +163,7 @@ impl Publisher {
             None => {
                 // A new slot starts in the future.
                 clock.sleep(after.since(clock.physical())).await;
-                self.schema_at(after).await?
+                self.schema(self.consumer.catalog.snapshot_at(after, deadline(&self.consumer.router)).await?, after)
             }
         };
         let tables = first.published.keys().filter_map(|id| first.table(*id));
@@ -151,33 +188,42 @@ impl Publisher {
             }
         };
         self.length_max = self.length_max.saturating_mul(2);
-        self.schema = schemas.last().cloned();
+        // After a change, the catalog is read again, so that it shares the memory of the node's cache.
+        self.schema = schemas.first().filter(|_| schemas.len() == 1).cloned();
+        self.dropped.retain(|id, _| schemas[0].table(*id).is_some());
+        self.searched = None;
         if let [_, .., last] = &schemas[..] {
             self.sent.retain(|id, _| last.published.contains_key(id));
         }
         Ok(Round::new(schemas, records, end))
     }
 
-    /// Returns `first`, and the versions of the catalog after it up to `end`. Lowers `end` if they are many, or to stop
-    /// before a change that alters values. Fails if that change is in the first tick.
+    /// Returns `first`, and the versions of the catalog after it up to `end`. Lowers `end` if they are too many, or to
+    /// stop before a change that the stream cannot pass. Fails if that change is in the first tick.
     async fn read_schemas(&mut self, first: Schema, end: &mut Tick) -> Result<Vec<Schema>> {
-        let (mut versions, mut times) = (self.feed.read(keys::descriptors(), first.from, end.end()), BTreeSet::new());
+        let mut versions = self.feed.read(keys::descriptors(), first.from, end.end());
+        let mut changed = BTreeMap::<Timestamp, Vec<Oid>>::new();
         while let Some(changes) = versions.next().await? {
-            times.extend(changes.iter().map(|change| change.timestamp));
-            if let Some(last) = times.iter().nth(SCHEMA_CHANGES_MAX) {
-                *end = Tick::of(*last).min(*end);
-                times.retain(|at| *at <= end.end());
-            }
+            changes.iter().for_each(|it| changed.entry(it.timestamp).or_default().extend(keys::id_of(&it.key)));
+            *end = changed.keys().nth(SCHEMA_CHANGES_MAX).map_or(*end, |last| Tick::of(*last).min(*end));
+            changed.retain(|at, _| *at <= end.end());
         }
-        let mut schemas = vec![first];
-        for at in times.into_iter().filter(|_| self.consumer.router.follows(SafetyRule::PublishSchemaOfChange)) {
-            let schema = self.schema_at(at).await?;
-            if let Err(error) = check_values_are_kept(&schemas[schemas.len() - 1], &schema) {
-                *end = Tick::of(at).previous();
-                schemas.retain(|schema| schema.from <= end.end());
-                return if *end > self.position { Ok(schemas) } else { Err(error) };
+        let (Consumer { catalog, router, .. }, mut schemas) = (&self.consumer, vec![first]);
+        for (at, ids) in changed.into_iter().filter(|_| router.follows(SafetyRule::PublishSchemaOfChange)) {
+            let before = &schemas[schemas.len() - 1];
+            let read = catalog.snapshot_after(&before.env.snapshot, &ids, at, deadline(router)).await;
+            let checked = read.map(|snapshot| self.schema(snapshot, at)).and_then(|after| {
+                self.subscription.check_kept(before, &after)?;
+                check_values_are_kept(before, &after).map(|()| after)
+            });
+            match checked {
+                Ok(schema) => schemas.push(schema),
+                Err(error) => {
+                    *end = Tick::of(at).previous();
+                    schemas.retain(|schema| schema.from <= end.end());
+                    return if *end > self.position { Ok(schemas) } else { Err(error) };
+                }
             }
-            schemas.push(schema);
         }
         Ok(schemas)
     }

@@ -26,7 +26,7 @@ pub(crate) enum Kind {
     /// An update that may change an entry of a unique index. If a table has several at one timestamp, one may need the
     /// old value of another, so each is sent as a deletion here, and as an insertion for its `Reinsert`.
     UniqueUpdate,
-    /// `old` is empty if the identity is unchanged and is not `FULL`.
+    /// `old` is empty if only added columns have changed.
     Update,
     Insert,
     /// Repeats the new row of a `UniqueUpdate`.

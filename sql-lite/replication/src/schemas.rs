@@ -6,7 +6,7 @@ use std::sync::Arc;
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_types::codec::storage_span;
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::schema::{Actions, Column, ColumnDefault, Oid, Snapshot, Table};
+use flotilla_sql_types::schema::{Actions, Column, ColumnDefault, ColumnId, Oid, Publication, Snapshot, Table};
 use flotilla_types::{KeySpan, Timestamp};
 
 /// The publications of a stream.
@@ -32,11 +32,31 @@ impl Subscription {
         Self::new(self.database, self.names.clone(), current).map(drop)
     }
 
+    /// Fails with SQLSTATE 55000 if a publication of `before` is missing from `after`. Another one of its name, later,
+    /// would hide the gap.
+    pub(crate) fn check_kept(&self, before: &Schema, after: &Schema) -> Result<()> {
+        let [old, new] = [before, after].map(|schema| &schema.env.snapshot);
+        let is_kept = |it: &Publication| {
+            new.get(it.header.id).is_some_and(|_| self.ids.contains(&it.header.id))
+                || new.lookup_publication(self.database, &it.header.name).is_some()
+        };
+        let Some(dropped) = old.publications(self.database).find(|it| self.includes(it) && !is_kept(it)) else {
+            return Ok(());
+        };
+        let message = format!("publication \"{}\" was dropped or renamed at {}", dropped.header.name, after.from);
+        Err(error!(OBJECT_NOT_IN_PREREQUISITE_STATE, "{message}")
+            .with_hint("Set the consumer up again, with a new slot and a new copy of the tables."))
+    }
+
+    fn includes(&self, publication: &Publication) -> bool {
+        self.names.contains(&publication.header.name) || self.ids.contains(&publication.header.id)
+    }
+
     /// Returns the tables that are published in `snapshot`, each with the kinds of change that are.
     pub(crate) fn tables(&self, snapshot: &Snapshot) -> BTreeMap<Oid, Actions> {
         let mut tables = BTreeMap::<Oid, Actions>::new();
         for publication in snapshot.publications(self.database) {
-            if self.names.contains(&publication.header.name) || self.ids.contains(&publication.header.id) {
+            if self.includes(publication) {
                 for table in publication.tables(snapshot) {
                     *tables.entry(table.header.id).or_default() |= publication.actions;
                 }
@@ -87,6 +107,12 @@ pub(crate) fn added_columns<'a>(old: &Table, new: &'a Table) -> Vec<&'a Column> 
     sent_columns(new).map(|(_, column)| column).filter(|column| !known.contains(&column.id)).collect()
 }
 
+/// Returns the columns by which a subscriber finds a row. It uses the primary key even if the identity is `FULL`.
+pub(crate) fn key_columns(table: &Table) -> Option<BTreeSet<ColumnId>> {
+    let index = table.identity_index().or(table.has_primary_key().then(|| table.primary_index()))?;
+    Some(index.key_columns().collect())
+}
+
 /// How the changes of a table are found at the timestamp of a schema change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transition {
@@ -94,7 +120,7 @@ pub(crate) enum Transition {
     Continues,
     /// The table did not exist or was empty, so all its rows are new.
     Filled,
-    /// Likewise, after a truncation.
+    /// Likewise, after a truncation. A table that was unlogged is also sent again.
     Truncated,
     /// By a comparison of all its rows before and after. The versions of a rewrite do not tell which rows have changed
     /// in its transaction, and a column with a default changes all rows without any version.
@@ -104,10 +130,14 @@ pub(crate) enum Transition {
 impl Transition {
     pub(crate) fn between(old: Option<&Arc<Table>>, new: &Arc<Table>) -> Self {
         let Some(old) = old else { return Self::Filled };
-        let has_values = |column: &&Column| column.missing_value.is_some() || old.column(column.id).is_ok();
+        // Without a key, no update could find a row whose new value is unknown. As in PostgreSQL, the subscriber's own
+        // default then applies.
+        let has_values = |column: &&Column| {
+            (column.missing_value.is_some() && key_columns(new).is_some()) || old.column(column.id).is_ok()
+        };
         if Arc::ptr_eq(old, new) {
             Self::Continues
-        } else if new.history.truncations != old.history.truncations {
+        } else if new.history.truncations != old.history.truncations || !old.is_publishable() {
             Self::Truncated
         } else if new.is_load_of(old) {
             Self::Filled

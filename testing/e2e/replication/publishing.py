@@ -53,13 +53,16 @@ def subscriber(sites, arguments):
         ("changed keys", "UPDATE items SET id = 5001 - id"),
         ("equal rows", "UPDATE bag SET v = 3 WHERE v = 1; DELETE FROM bag WHERE v = 2"),
         ("a new column", "ALTER TABLE items ADD extra int DEFAULT 7; UPDATE items SET extra = 8 WHERE id = 1"),
+        ("a new column without a key", "ALTER TABLE bag ADD w int DEFAULT 5; UPDATE bag SET w = 6 WHERE v = 3"),
+        ("a new key", "ALTER TABLE bag ADD id serial PRIMARY KEY"),
+        ("a new column with the identity FULL", "ALTER TABLE bag ADD r float DEFAULT random()"),
         ("rows of 8 MB", "UPDATE items SET body = repeat(md5(id::text), 250000) WHERE id <= 12"),
         ("a bulk load", f"INSERT INTO large SELECT n, 0 FROM generate_series(1, {arguments.rows}) n"),
         (f"a transaction of {arguments.rows} rows", "UPDATE large SET v = id"),
-        ("a truncation", "TRUNCATE large, bag; INSERT INTO bag VALUES (4)"),
+        ("a truncation", "TRUNCATE large, bag; INSERT INTO bag (v) VALUES (4)"),
     ]:
-        if description == "a new column":
-            copy.query("ALTER TABLE items ADD extra int")
+        if sql.startswith("ALTER"):
+            copy.query(sql.split(";")[0])
         publisher.query(sql)
         # A node that was killed no longer tells how much memory it has used.
         if "transaction" not in description:

@@ -407,6 +407,27 @@ impl Catalog {
         Ok(snapshot)
     }
 
+    /// Returns `earlier`, with the descriptors `ids` as of the past timestamp `at`. It shares the others' memory.
+    pub async fn snapshot_after(
+        &self,
+        earlier: &Snapshot,
+        ids: &[Oid],
+        at: Timestamp,
+        deadline: Duration,
+    ) -> Result<Snapshot> {
+        let mut snapshot = earlier.clone();
+        let found = self.get_all_at(ids.iter().copied().map(keys::descriptor).collect(), at, deadline).await?;
+        for (id, read) in ids.iter().copied().zip(found) {
+            let Some(row) = read.row else {
+                snapshot.remove(id);
+                continue;
+            };
+            snapshot.insert(keys::decode(&row.value)?);
+            snapshot.charge(id, |descriptor| self.0.memory.charge_old_descriptor(descriptor.size_bytes()))?;
+        }
+        Ok(snapshot)
+    }
+
     /// Returns the ids of the descriptors in which `cached` and version `number` differ, unless a scan of all is
     /// cheaper than reading those. `number` is the current version at timestamp `at`.
     async fn changed_ids(

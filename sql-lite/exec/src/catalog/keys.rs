@@ -37,7 +37,7 @@ pub(super) fn descriptor(id: Oid) -> Key {
 }
 
 /// Returns the id for which [`descriptor`] or [`statistics`] has returned `key`.
-pub(super) fn id_of(key: &Key) -> Option<Oid> {
+pub fn id_of(key: &Key) -> Option<Oid> {
     key.as_bytes().last_chunk().map(|id| Oid(u32::from_be_bytes(*id)))
 }
 

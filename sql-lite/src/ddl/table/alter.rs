@@ -16,7 +16,7 @@ use flotilla_sql_types::schema::{
     Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Index, KeyPart, Oid, Relation,
     StoredExpr, Table, quote_identifier,
 };
-use flotilla_sql_types::value::{DefaultFormatIn, Type, is_noop_cast, to_text};
+use flotilla_sql_types::value::{BaseType, DefaultFormatIn, Type, is_noop_cast, to_text};
 use flotilla_types::Isolation;
 use pg_query::protobuf::{AlterTableCmd, AlterTableStmt, AlterTableType, ColumnDef};
 use pg_query::{Node, NodeEnum};
@@ -339,6 +339,11 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         // The value for older rows is stored as text, which another type may read differently.
         let changes_missing_value = column.missing_value.is_some() && column.ty.base != ty.base;
         rewrites |= changes_missing_value || !preserves(&conversion, Var(position));
+        // Only a rewrite tells a replication stream whether the text of a value has changed.
+        let bases = [column.ty.base, ty.base];
+        rewrites |= bases[0] != bases[1]
+            && bases.iter().any(|base| base.is_reg() || matches!(base, BaseType::Float4 | BaseType::Cidr))
+            && editor.snapshot().publications(editor.env().database).any(|publication| publication.contains(old));
         (typed.columns[position].ty, typed.columns[position].domain) = (ty, declared.domain);
         gains_domain |= declared.domain.is_some() && declared.domain != column.domain;
         let collation = column::collation(editor, definition, ty)?;

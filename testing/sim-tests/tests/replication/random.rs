@@ -46,7 +46,7 @@ const WRITES: [&str; 15] = [
     "SAVEPOINT s; DELETE FROM parent; ROLLBACK TO s",
     "SELECT pg_sleep($ / 300.0)",
 ];
-const SCHEMA_CHANGES: [&str; 17] = [
+const SCHEMA_CHANGES: [&str; 18] = [
     "TRUNCATE loaded",
     "TRUNCATE loaded; INSERT INTO loaded SELECT n, n, $ FROM generate_series(1, 14) n",
     "TRUNCATE child",
@@ -54,7 +54,8 @@ const SCHEMA_CHANGES: [&str; 17] = [
     "DROP INDEX by_m",
     "ALTER TABLE parent ADD c$ int",
     "ALTER TABLE parent ADD c$ int DEFAULT $",
-    "ALTER TABLE child ADD c$ int DEFAULT $",
+    "ALTER TABLE child ADD d$ int DEFAULT $",
+    "ALTER TABLE child ADD c$ serial",
     "ALTER TABLE loaded ADD c$ serial",
     "ALTER TABLE parent DROP spare",
     "ALTER TABLE child ALTER w TYPE numeric",

@@ -65,6 +65,29 @@ fn stream_ends_when_a_privilege_is_revoked() {
 }
 
 #[test]
+fn changes_of_a_dropped_table_need_its_last_privileges() {
+    for is_revoked in [false, true] {
+        with_stack(move || {
+            let (mut sim, _) = publishing(None);
+            sim.sql("CREATE USER ann REPLICATION");
+            sim.sql("GRANT SELECT ON t TO ann");
+            let mut consumer = Consumer::new(&mut sim, "a", "ann");
+            sim.sql("DELETE FROM t");
+            sim.advance(10 * SECOND);
+            sim.sql(if is_revoked { "REVOKE SELECT ON t FROM ann" } else { "COMMENT ON TABLE t IS ''" });
+            sim.sql("DROP TABLE t");
+            consumer.connect(&mut sim, GATEWAY);
+            if is_revoked {
+                assert_eq!(consumer.await_error(&mut sim).state.code(), "42501");
+            } else {
+                consumer.catch_up(&mut sim);
+            }
+            assert_eq!(consumer.received.lock().transactions.is_empty(), is_revoked);
+        });
+    }
+}
+
+#[test]
 fn slot_keeps_its_changes_until_it_lags_too_far() {
     with_stack(|| {
         let mut sim = cluster(None, SHORT_GC_TTL, TxnConfig::default(), Default::default());

@@ -78,6 +78,10 @@ fn schema_changes_send_only_what_they_change() {
             ("ALTER TABLE t ALTER v TYPE text", ""),
             ("ALTER TABLE t ALTER v TYPE numeric; DELETE FROM t WHERE id = 1", "D"),
             ("ALTER TABLE t ADD w int DEFAULT 5", "UUU"),
+            ("ALTER TABLE t REPLICA IDENTITY FULL, ADD w int DEFAULT 5", "UUU"),
+            ("ALTER TABLE t ADD w serial UNIQUE", "DDDIII"),
+            ("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD w serial PRIMARY KEY", "TIII"),
+            ("UPDATE t SET u = 4 - u; ALTER TABLE t DROP CONSTRAINT t_u_key", "DDUII"),
             ("TRUNCATE t; SET flotilla.bulk_batch_rows = 2; INSERT INTO t SELECT generate_series(1, 5)", "TIIIII"),
             ("CREATE TABLE other AS SELECT 1 AS id; ALTER PUBLICATION p ADD TABLE other", "I"),
         ] {
@@ -103,6 +107,42 @@ fn conversion_that_alters_values_ends_the_stream_after_all_earlier_changes() {
 }
 
 #[test]
+fn stream_does_not_pass_a_change_that_it_cannot_describe() {
+    for (statements, message) in [
+        (["DROP PUBLICATION p", "DELETE FROM t", "CREATE PUBLICATION p FOR TABLE t"], "was dropped or renamed"),
+        (["ALTER TABLE t ADD f real", "UPDATE t SET f = 0.1", "ALTER TABLE t ALTER f TYPE float8"], "has altered"),
+    ] {
+        with_stack(move || {
+            let (mut sim, mut consumer) = publishing(None);
+            consumer.disconnect();
+            statements.into_iter().for_each(|sql| drop(sim.sql(sql)));
+            sim.advance(5 * SECOND);
+            consumer.connect(&mut sim, 2);
+            let error = consumer.await_error(&mut sim);
+            assert!(error.message.contains(message), "{error}");
+        });
+    }
+}
+
+#[test]
+fn versions_of_the_catalog_share_their_descriptors() {
+    with_stack(|| {
+        let (mut sim, mut consumer) = publishing(None);
+        consumer.disconnect();
+        let columns = Vec::from_iter((0..100).map(|number| format!("c{number} int"))).join(", ");
+        sim.sql(&format!(
+            "CREATE SCHEMA s; {}",
+            String::from_iter((0..200).map(|n| format!("CREATE TABLE s.t{n} ({columns});")))
+        ));
+        (0..100).for_each(|number| drop(sim.sql(&format!("COMMENT ON TABLE s.t0 IS '{number}'"))));
+        sim.sql("DROP SCHEMA s CASCADE; DELETE FROM t");
+        consumer.connect(&mut sim, GATEWAY);
+        consumer.catch_up(&mut sim);
+        assert_eq!(kinds(&consumer), "DDD");
+    });
+}
+
+#[test]
 fn publication_selects_the_kinds_of_change_as_of_each_change() {
     with_stack(|| {
         let (mut sim, mut consumer) = publishing(None);
@@ -113,6 +153,8 @@ fn publication_selects_the_kinds_of_change_as_of_each_change() {
                 sim.advance(SECOND / 100);
             }
         }
+        // Rows are not sent again unless their deletions are published too.
+        sim.sql("ALTER PUBLICATION p SET (publish = 'insert'); ALTER TABLE t ADD w serial UNIQUE");
         consumer.catch_up(&mut sim);
         assert_eq!(kinds(&consumer), "I U T");
     });

@@ -1,6 +1,7 @@
 //! A model of a PostgreSQL subscriber, which is compared with the publisher's history.
 //!
-//! Columns named `id` or `u` have a unique index, which is checked after each change. A column that a row lacks is NULL.
+//! Columns named `id` or `u` have a unique index, which is checked after each change. A column that a row lacks is NULL,
+//! except that the column `d7` has the default 7, and so on.
 
 use std::collections::BTreeMap;
 
@@ -66,9 +67,18 @@ fn compare(sim: &mut BackupCluster, copy: &Tables, lsn: Lsn) {
         if expected.iter().all(|row| !row.contains_key("spare")) {
             rows.iter_mut().for_each(|row| drop(row.remove("spare")));
         }
+        add_defaults(&mut rows, expected.iter().flat_map(Values::keys));
         rows.sort();
         expected.sort();
         assert_eq!(rows, expected, "C5: table {id} at {lsn}");
+    }
+}
+
+fn add_defaults<'a>(rows: &mut [Values], columns: impl Iterator<Item = &'a String>) {
+    for (name, default) in columns.filter_map(|name| Some((name, name.strip_prefix('d')?))) {
+        for row in &mut *rows {
+            row.entry(name.clone()).or_insert_with(|| default.to_owned());
+        }
     }
 }
 
@@ -91,9 +101,13 @@ fn apply(tables: &mut Tables, (lsn, message, relation): &Change) {
     };
     let relation = relation.as_ref().unwrap();
     let rows = tables.entry(relation.id).or_default();
+    add_defaults(rows, relation.columns.iter().map(|column| &column.name));
     if let Some(old) = old.map(|old| values(relation, old)) {
         let keys = || relation.columns.iter().filter(|column| column.is_key);
-        let found = rows.iter().position(|row| keys().all(|key| row.get(&key.name) == old.get(&key.name)));
+        // PostgreSQL finds a row by its primary key if it can, so a column that it has not been sent yet may differ.
+        let matches =
+            |row: &Values, name| row.get(name) == old.get(name) || (row.contains_key("id") && !row.contains_key(name));
+        let found = rows.iter().position(|row| keys().all(|key| matches(row, &key.name)));
         rows.swap_remove(found.unwrap_or_else(|| panic!("C5: {} lacks {old:?} at {lsn}", relation.name)));
     }
     if let Some(new) = new.map(|new| values(relation, new)) {

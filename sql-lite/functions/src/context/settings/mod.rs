@@ -50,6 +50,8 @@ pub struct Settings {
     pub style: TextStyle,
     /// Whether writes neither check foreign keys nor run their actions.
     pub skips_foreign_keys: bool,
+    /// Whether writes fail, whatever the mode of the transaction.
+    pub rejects_writes: bool,
     /// Schema names, unquoted. `$user` stands for the user's name.
     pub search_path: Arc<[String]>,
     pub statement_timeout: Option<Duration>,
@@ -175,6 +177,7 @@ impl Default for Settings {
             extra_float_digits: 1,
             style: TextStyle::default(),
             skips_foreign_keys: false,
+            rejects_writes: false,
             search_path: Arc::new(["$user".to_owned(), "public".to_owned()]),
             statement_timeout: None,
             lock_timeout: None,

@@ -193,6 +193,13 @@ pub(super) static DEFINITIONS: &[Definition] = &[
         "When filters, aggregates and top-n sorts run on the nodes that have the rows.",
     ),
     setting(
+        "flotilla.read_only",
+        "off",
+        Kind::Bool(|s, value| s.rejects_writes = value),
+        "Rejects writes, also in a transaction that is declared READ WRITE.",
+    )
+    .for_administrators(),
+    setting(
         "flotilla.scan_chunk_size",
         "1048576",
         Kind::Integer(1, 1 << 20, |s, bytes| s.scan_chunk_bytes = bytes.unsigned_abs() as usize),

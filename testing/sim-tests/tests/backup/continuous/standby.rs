@@ -9,7 +9,7 @@ use flotilla_kv::{KvError, TxnConfig, TxnOptions};
 use flotilla_sim::{Cluster, with_stack};
 use flotilla_sql_lite::SqlState;
 use flotilla_system::jobs::{Control, JobState};
-use flotilla_types::SafetyRule;
+use flotilla_types::{SafetyRule, Timestamp};
 
 use super::check_with_and_without;
 use super::harness::{FORCE, Pair, cluster, primary};
