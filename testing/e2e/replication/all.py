@@ -11,7 +11,8 @@ import sites
 from cluster import run_script
 from sql_cluster import say
 
-PARTS = [moving.round_trip, moving.abort, moving.gitea, publishing.subscriber, publishing.recvlogical, publishing.debezium]
+PARTS = [moving.round_trip, moving.interference, moving.abort, moving.gitea]
+PARTS += [publishing.subscriber, publishing.recvlogical, publishing.debezium]
 
 
 def run(arguments, stores):

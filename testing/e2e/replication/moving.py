@@ -4,6 +4,7 @@ import contextlib
 import pathlib
 import random
 import re
+import signal
 import threading
 import time
 
@@ -54,7 +55,11 @@ class Load:
         while not self.is_stopping.wait(0.1):
             lost = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
             with contextlib.suppress(*lost), self.database.connect() as connection:
-                self.receipts += connection.execute("INSERT INTO receipts DEFAULT VALUES RETURNING id").fetchone()
+                # Go's lib/pq begins all transactions like this, which overrides a read-only default.
+                connection.execute("BEGIN READ WRITE")
+                receipt = connection.execute("INSERT INTO receipts DEFAULT VALUES RETURNING id").fetchone()
+                connection.execute("COMMIT")
+                self.receipts += receipt
                 connection.execute(random.choice(WRITES).format(columns=columns))
                 if self.database.addresses[1:] == []:
                     # Only PostgreSQL can change one of several equal rows.
@@ -76,11 +81,15 @@ def expect_failure(sites, command, *messages):
     require(status != 0 and all(text in output for text in messages), f"expected {messages}, got {status}:\n{output}")
 
 
+def await_text(sites, program, text):
+    has_printed = lambda: text in program.output() or require(program.process.poll() is None, program.tail())
+    sites.cluster.wait(f"`migrate` to print '{text}'", has_printed, pause=0.002)
+
+
 def kill_after(sites, command, text, seconds=0):
     """Runs a command, and kills it up to `seconds` after it has printed `text`."""
     with sites.workspace.server(*command) as program:
-        has_printed = lambda: text in program.output() or require(program.process.poll() is None, program.tail())
-        sites.cluster.wait(f"`migrate` to print '{text}'", has_printed, pause=0.01)
+        await_text(sites, program, text)
         time.sleep(random.uniform(0, seconds))
     sites.counts["command_kills"] += 1
 
@@ -169,6 +178,65 @@ def round_trip(sites, arguments):
     sites.counts["transfers"] = source.value("SELECT count(*) FROM pgbench_history")
     sites.counts["receipts"] = len(receipts)
     sites.counts["lost"] += len(set(receipts) - {number for (number,) in source.query("SELECT id FROM receipts")})
+
+
+def small_migration(sites, name, options=""):
+    """Copies a database with the tables `big` and `small`. Returns it on both servers, and the command."""
+    source, migrate = sites.postgres(name), lambda *words: sites.migrate(name, *words, "--jobs=1")
+    sites.postgres("postgres").query(f"CREATE DATABASE {name} {options}")
+    source.query("CREATE TABLE big (id serial PRIMARY KEY, v text); CREATE TABLE small (id int PRIMARY KEY, v int)")
+    source.query("INSERT INTO big (v) SELECT chr(233) FROM generate_series(1, 100000); INSERT INTO small VALUES (1, 5)")
+    kill_after(sites, migrate(), FOLLOWING)
+    return source, sites.flotilla(name), migrate
+
+
+@contextlib.contextmanager
+def paused_at(sites, command, text):
+    """Runs a command until it prints `text`. It goes on after the block, and is awaited."""
+    with sites.workspace.server(*command) as program:
+        await_text(sites, program, text)
+        program.process.send_signal(signal.SIGSTOP)
+        yield program
+        program.process.send_signal(signal.SIGCONT)
+        program.process.wait(300)
+
+
+def interference(sites, _):
+    """Other processes, other sessions and an outage get in the way of a switch."""
+    source, target, migrate = small_migration(sites, "disturbed")
+    with paused_at(sites, migrate("finish", "--timeout=5s"), "comparing checksums") as program:
+        for node in sites.cluster.nodes:
+            node.child.send_signal(signal.SIGSTOP)
+        program.process.send_signal(signal.SIGCONT)
+        source.query("SET statement_timeout = '60s'", "INSERT INTO small VALUES (2, 5)")
+        for node in sites.cluster.nodes:
+            node.child.send_signal(signal.SIGCONT)
+    require("PostgreSQL takes writes" in program.output(), program.tail())
+
+    with paused_at(sites, migrate("finish"), "comparing checksums") as stale:
+        source.query("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'flotilla migrate'")
+        with paused_at(sites, migrate("finish", "--way-back", target.url), "comparing checksums") as program:
+            truncation = in_background(source.query, "TRUNCATE small")
+            sites.cluster.wait("TRUNCATE to wait", lambda: source.value("SELECT bool_or(NOT granted) FROM pg_locks"))
+            follower = in_background(sites.workspace.attempt, *migrate())
+        require(program.process.returncode == 0 and truncation.exception(), program.tail())
+        require("the migration is finished" in follower.result()[1], follower.result()[1])
+        number = target.value("INSERT INTO big (v) VALUES ('new') RETURNING id")
+    require(stale.process.returncode != 0, stale.tail())
+    require(target.value("SELECT nextval('big_id_seq')") > number, "a stale process has reset a sequence")
+    sites.workspace.run(*migrate("back"))
+
+    _, _, migrate = small_migration(sites, "latin", "ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
+    sites.workspace.run(*migrate("finish"))
+    expect_failure(sites, migrate(), "has been migrated already")
+
+    source, target, migrate = small_migration(sites, "replaced")
+    source.query("ALTER TABLE small ALTER v TYPE int USING v * 100")
+    expect_failure(sites, migrate("finish", "--skip-checksums"), "small.v was replaced or rewritten")
+    target.query("CREATE ROLE intruder", "ALTER SCHEMA flotilla_migration OWNER TO intruder")
+    expect_failure(sites, migrate(), "does not belong to an administrator")
+    target.query("ALTER SCHEMA flotilla_migration OWNER TO root")
+    sites.workspace.run(*migrate("abort"))
 
 
 def abort(sites, _):

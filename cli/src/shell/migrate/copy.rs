@@ -10,7 +10,7 @@ use indicatif::ProgressBar;
 use super::server::{Failure, Result, drop_slot, identifier, literal, persist};
 use super::source::{Table, USER_RELATIONS};
 use super::state::{Phase, Record};
-use super::{Migration, report};
+use super::{Migration, report, schema};
 use crate::progress;
 use crate::shell::check::{self, missing_role};
 use crate::shell::connection::{Event, Request};
@@ -45,7 +45,7 @@ impl Migration {
             let is_early = statement.starts_with(&["ALTER"]) && statement.has_phrase("PRIMARY", "KEY");
             schema.push((if is_early { Phase::Copying } else { Phase::Indexing }, statement.sql));
         }
-        let database = &self.target.database;
+        let (database, columns) = (&self.target.database, schema::columns(&self.source).await?);
         persist(async || {
             let mut session = match self.target.connect().await {
                 Err(failure) if failure.state() == "3D000" => {
@@ -64,11 +64,11 @@ impl Migration {
             let object = session.value(&format!("SELECT c.relname FROM {USER_RELATIONS} LIMIT 1")).await?;
             if !object.is_empty() {
                 return Err(Failure::new(format!(
-                    "the database {database} in Flotilla is not empty, but has {object}: drop it, or use --database"
+                    "the database {database} in Flotilla is not empty, but has {object}: name another with --database"
                 )));
             }
             session.query("BEGIN").await?;
-            for statement in Record::create(&identity, &schema) {
+            for statement in Record::create(&identity, &schema, &columns) {
                 session.query(&statement).await?;
             }
             session.query("COMMIT").await.map(drop)
@@ -79,12 +79,20 @@ impl Migration {
     /// Fails with a list of all reasons why the source could not be replicated.
     async fn check_source(&self) -> Result<()> {
         let mut session = self.source.server.connect().await?;
+        if !session.value("SELECT to_regnamespace('flotilla_migration')").await?.is_empty() {
+            return Err(Failure::new("this PostgreSQL database has been migrated already, and rejects writes"));
+        }
         let tables = Table::read_all(&mut session).await?;
         let mut problems: Vec<_> =
             tables.iter().filter_map(|table| Some(format!("table {} {}", table.name, table.problem?))).collect();
         let conditions = [
             (&*format!("current_setting('server_version_num')::int < {VERSION_MIN}"), "PostgreSQL is older than 14"),
             ("current_setting('wal_level') <> 'logical'", "wal_level is not logical: set it, and restart PostgreSQL"),
+            (
+                "EXISTS (SELECT FROM pg_subscription, pg_database d \
+                 WHERE subenabled AND subdbid = d.oid AND datname = current_database())",
+                "the switch could not stop the writes of a subscription: disable it",
+            ),
             ("pg_is_in_recovery()", "the server is a standby: name its primary"),
             (
                 "(SELECT count(*) FROM pg_replication_slots) >= current_setting('max_replication_slots')::int",
@@ -119,7 +127,7 @@ impl Migration {
             record.reload(&mut self.target.connect().await?).await?;
             self.remove_from_source(name).await?;
             // A table that has lost its identity since the checks must not be published.
-            self.source.check_schema(&schema, None).await?;
+            schema.check(&self.source, None).await?;
             let mut session = self.source.server.connect().await?;
             let tables = Table::read_all(&mut session).await?;
             session.query(&Table::publish(name, &tables)).await?;
@@ -132,7 +140,7 @@ impl Migration {
                 return Err(Failure::new("PostgreSQL has not returned the new slot"));
             };
             let copy = async {
-                self.source.check_schema(&schema, Some(snapshot)).await?;
+                schema.check(&self.source, Some(snapshot)).await?;
                 self.copy_tables(&tables, snapshot, record).await
             };
             tokio::select! {
@@ -152,21 +160,26 @@ impl Migration {
     async fn copy_tables(&self, tables: &[Table], snapshot: &str, record: &Record) -> Result<()> {
         report(&format!("copying {} tables", tables.len()));
         let bar = progress::rows_bar(tables.iter().map(|table| table.estimated_rows).sum());
-        let copy = async |table| {
-            persist(async || {
+        let copy = async |table: &Table| {
+            let is_intact = persist(async || {
                 let mut rows = 0;
                 let result = self.copy_table(table, snapshot, record, &bar, &mut rows).await;
                 result.inspect_err(|_| bar.dec(rows))
-            })
-            .await
+            });
+            let truncated =
+                || Failure::Transient(format!("the table {} was truncated, so the copy starts again", table.name));
+            is_intact.await?.then_some(()).ok_or_else(truncated)
         };
         let copied =
             stream::iter(tables).map(|table| copy(table)).buffer_unordered(self.jobs).try_collect::<()>().await;
+        let rows = bar.position();
         bar.finish_and_clear();
-        copied.inspect(|()| report(&format!("copied {} rows", bar.position())))
+        copied.inspect(|()| report(&format!("copied {rows} rows")))
     }
 
-    /// Replaces the rows of a table in one transaction. `rows` counts those that were added to `bar`.
+    /// Replaces the rows of a table in one transaction. `rows` counts those that were added to `bar`. Returns `false` if
+    /// the table may have been truncated, which also empties it in older snapshots. The small tables, for which that is
+    /// more likely, are copied first.
     async fn copy_table(
         &self,
         table: &Table,
@@ -174,12 +187,18 @@ impl Migration {
         record: &Record,
         bar: &ProgressBar,
         rows: &mut u64,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let (mut source, mut target) = (self.source.server.connect().await?, self.target.connect().await?);
         let (name, columns) = (&table.name, table.column_list());
         let import =
             format!("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT {}", literal(snapshot));
-        source.query(&import).await?;
+        let is_emptied = format!(
+            "SELECT NOT EXISTS (TABLE {name}) AND relfilenode <> pg_relation_filenode(oid) FROM pg_class WHERE oid = {}",
+            table.id
+        );
+        if source.value(&format!("{import}; {is_emptied}")).await? == "t" {
+            return Ok(false);
+        }
         source.send(Request::Query(&format!("COPY {name} ({columns}) TO STDOUT"))).await?;
         // The table lock orders this transaction after one of an earlier attempt, whose commit may be in flight.
         target.query(&format!("BEGIN; TRUNCATE {name}")).await?;
@@ -206,7 +225,7 @@ impl Migration {
         }
         target.send(Request::CopyDone).await?;
         target.response().await.error.map_or(Ok(()), Err)?;
-        record.commit(&mut target).await
+        record.commit(&mut target).await.map(|()| true)
     }
 
     /// Adds the indexes and constraints.
@@ -231,6 +250,7 @@ impl Migration {
         bar.enable_steady_tick(Duration::from_millis(200));
         let run_next = async || {
             let mut session = self.target.connect().await?;
+            record.reload(&mut session).await?;
             let statements = session.query(&format!("BEGIN; {due}")).await?;
             for statement in &statements {
                 let [number, sql] = &statement[..] else { continue };

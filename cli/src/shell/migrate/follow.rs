@@ -5,12 +5,11 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use flotilla_pgoutput::{Feedback, Lsn, Message, Relation, ServerMessage, UnixMicros};
 use indicatif::ProgressBar;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::changes::{Changes, Statement, missing_row};
 use super::server::{Failure, Result, Session, persist};
@@ -29,9 +28,6 @@ const COMMIT_DELAY: Duration = Duration::from_millis(100);
 const IDLE_DELAY: Duration = Duration::from_secs(2);
 /// The time between two lines about the lag, if standard error is not a terminal.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time between two comparisons of the schema. They take at most a twentieth of the time.
-const SCHEMA_INTERVAL: Duration = Duration::from_secs(5);
-const SCHEMA_PAUSE_FACTOR: u32 = 20;
 
 impl Migration {
     /// Applies changes up to the position `marker`, which [`Self::write_marker`] has returned, or else for ever. Returns
@@ -47,16 +43,6 @@ impl Migration {
     pub(super) async fn write_marker(&self) -> Result<Lsn> {
         let rows = self.source.server.run("SELECT pg_logical_emit_message(true, 'flotilla', 'marker')").await?;
         rows.concat().concat().parse().map_err(|error| Failure::new(format!("{error}")))
-    }
-
-    /// Fails when the schema of the source has changed.
-    pub(super) async fn watch_schema(&self) -> Result<Infallible> {
-        let schema = self.original_schema().await?;
-        loop {
-            let began = Instant::now();
-            persist(async || self.source.check_schema(&schema, None).await).await?;
-            sleep((began.elapsed() * SCHEMA_PAUSE_FACTOR).clamp(SCHEMA_INTERVAL, Duration::from_secs(300))).await;
-        }
     }
 }
 

@@ -12,20 +12,26 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `server` | connections, queries, and which errors are transient |
-//! | `source` | the URL of the source, its tables, and its schema |
+//! | `source` | the URL of the source, and its tables |
+//! | `schema` | notices changes of the source's schema |
 //! | `state` | the record of the migration, and which process may change it |
 //! | `copy` | the checks before the start, the schema and the initial copy |
 //! | `follow` | the replication stream |
 //! | `changes` | reduces changes to a few statements |
 //! | `switch` | `finish`, `back` and `abort` |
+//! | `writes` | stops the writes to either server |
+//! | `way_back` | the subscription of PostgreSQL to Flotilla |
 
 mod changes;
 mod copy;
 mod follow;
+mod schema;
 mod server;
 mod source;
 mod state;
 mod switch;
+mod way_back;
+mod writes;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -33,7 +39,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::server::{Failure, Result, Server};
+use self::server::{Failure, Result, Server, Session};
 use self::source::Source;
 use self::state::{Phase, Record};
 use super::args::ConnectionArgs;
@@ -109,7 +115,7 @@ async fn execute(args: &MigrateArgs) -> Result<()> {
     let source = Source::new(url)?;
     let (mut target, database) = args.connection.target(&source.server.database, server::APPLICATION)?;
     target.config.application_name(server::APPLICATION);
-    let migration = Migration { target: Server::flotilla(target, database), source, jobs: args.jobs.into() };
+    let migration = Migration { target: Server::new("Flotilla", target, database), source, jobs: args.jobs.into() };
     match &args.command {
         None => interruptible(migration.move_in()).await,
         Some(MigrateCommand::Finish { way_back, switch }) => migration.finish(way_back.as_deref(), *switch).await,
@@ -123,15 +129,18 @@ impl Migration {
         if !self.has_record().await? {
             self.begin().await?;
         }
-        let mut record = self.take_over().await?;
+        let (mut record, lock) = self.take_over().await?;
+        // From here on, `finish` and `abort` may take over.
+        self.source.server.set_fence(None);
+        drop(lock);
         if record.phase >= Phase::Switched {
             return Err(Failure::new("the migration is finished: see `flotilla migrate back` and `abort`"));
         }
         if record.phase == Phase::Copying {
-            self.copy(&mut record).await?;
+            self.copy(&mut record).await.inspect_err(warn_of_slot)?;
         }
         if record.phase == Phase::Indexing {
-            self.build_indexes(&mut record).await?;
+            self.build_indexes(&mut record).await.inspect_err(warn_of_slot)?;
         }
         report("following the source; run `flotilla migrate finish` to switch");
         tokio::select! {
@@ -140,12 +149,20 @@ impl Migration {
         }
     }
 
-    /// Makes this process the only one that may change the migration, and undoes what a killed switch has left.
-    async fn take_over(&self) -> Result<Record> {
+    /// Makes this process the only one that may change the migration, and undoes what a killed switch has left. No other
+    /// process can take over for as long as the returned session exists.
+    async fn take_over(&self) -> Result<(Record, Session)> {
         let identity = self.source.identity().await?;
+        let lock = self.source.lock().await?;
         let mut record = Record::take_over(&self.target, &identity).await?;
         self.undo_switch(&mut record).await?;
-        Ok(record)
+        Ok((record, lock))
+    }
+}
+
+fn warn_of_slot(failure: &Failure) {
+    if !matches!(failure, Failure::TakenOver) {
+        report("PostgreSQL keeps its log until you run the command again, or `flotilla migrate abort`");
     }
 }
 

@@ -1,5 +1,6 @@
 //! Queries on either server, and their errors.
 
+use std::cell::RefCell;
 use std::io;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::shell::output::Row;
 pub(super) const APPLICATION: &str = "flotilla migrate";
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Makes the text of a value the same on both servers, and exact. No limit of a role or a database may end a step.
-const SETTINGS: [(&str, &str); 14] = [
+const SETTINGS: [(&str, &str); 15] = [
     ("DateStyle", "ISO"),
     ("IntervalStyle", "postgres"),
     ("TimeZone", "UTC"),
@@ -25,6 +26,7 @@ const SETTINGS: [(&str, &str); 14] = [
     ("row_security", "off"),
     ("default_transaction_isolation", "read committed"),
     ("default_transaction_read_only", "off"),
+    ("flotilla.read_only", "off"),
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
@@ -106,6 +108,11 @@ pub(super) fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
+/// Returns string constants, separated by commas.
+pub(super) fn literals(texts: &[String]) -> String {
+    Vec::from_iter(texts.iter().map(|text| literal(text))).join(", ")
+}
+
 /// Returns a quoted name.
 pub(super) fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
@@ -121,11 +128,29 @@ pub(super) struct Server {
     pub(super) name: &'static str,
     pub(super) target: Target,
     pub(super) database: String,
+    /// A query whose result is empty if this process may no longer change the server.
+    fence: RefCell<Option<String>>,
 }
 
 impl Server {
-    pub(super) const fn flotilla(target: Target, database: String) -> Self {
-        Self { name: "Flotilla", target, database }
+    pub(super) const fn new(name: &'static str, target: Target, database: String) -> Self {
+        Self { name, target, database, fence: RefCell::new(None) }
+    }
+
+    pub(super) fn set_fence(&self, query: Option<String>) {
+        self.fence.replace(query);
+    }
+
+    /// Like [`Self::run`], but fails if another process has taken over. The check is part of the same request and
+    /// transaction, because this process may be paused at any point.
+    pub(super) async fn change(&self, sql: &str) -> Result<()> {
+        let check = |fence: &String| format!("SELECT 1 / count(*) FROM ({fence}) owned; ");
+        let check = self.fence.borrow().as_ref().map(check).unwrap_or_default();
+        match self.run(&format!("{check}{sql}")).await {
+            Err(failure) if failure.state() == "22012" => Err(Failure::TakenOver),
+            Err(Failure::Rejected { text, .. }) if text.contains("flotilla_migration.state") => Err(Failure::TakenOver),
+            result => result.map(drop),
+        }
     }
 
     pub(super) async fn connect(&self) -> Result<Session> {

@@ -1,11 +1,11 @@
-//! The PostgreSQL side of a migration: how to reach it, its tables, and its schema.
+//! The PostgreSQL side of a migration: how to reach it, and its tables.
 
-use std::collections::BTreeSet;
 use std::env;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use percent_encoding::percent_decode_str;
 use tokio::process::Command;
 use tokio_postgres::Config;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -14,13 +14,16 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use super::server::{APPLICATION, Failure, Result, Server, Session, identifier};
+use super::report;
+use super::server::{APPLICATION, Failure, Result, Server, Session, identifier, persist};
 use crate::shell::args::addresses;
 use crate::shell::check::dump::{self, Item, Statement};
 use crate::shell::connection::Target;
 use crate::shell::error::with_causes;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The key of the advisory lock of [`Source::lock`].
+const LOCK_KEY: i64 = i64::from_be_bytes(*b"flotilla");
 /// Selects the relations of users, without temporary ones. `c` is `pg_class`, and `n` is `pg_namespace`.
 pub(super) const USER_RELATIONS: &str = "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE n.nspname NOT IN ('information_schema', 'flotilla_migration') AND n.nspname NOT LIKE 'pg\\_%'";
@@ -31,14 +34,42 @@ pub(super) struct Source {
     environment: Vec<(&'static str, String)>,
 }
 
-/// Removes the parameter `name` from a URL or from a list of `key=value` pairs, and returns its value.
-fn take_parameter(url: &mut String, name: &str) -> Option<String> {
-    let is_start = |at: &usize| *at == 0 || url[..*at].ends_with(['?', '&', ' ']);
-    let start = url.match_indices(&format!("{name}=")).map(|(at, _)| at).find(is_start)?;
-    let end = url[start..].find(['&', ' ']).map_or(url.len(), |length| start + length);
-    let value = url[start + name.len() + 1..end].replace("%2F", "/");
-    url.replace_range(start..url.len().min(end + 1), "");
-    Some(value)
+/// Removes the parameter `name` from a URL or from a list of `key=value` pairs, and returns its last value.
+fn take_parameter(text: &mut String, name: &str) -> Option<String> {
+    let (mut kept, mut found) = (Vec::new(), None);
+    if text.starts_with("postgresql://") || text.starts_with("postgres://") {
+        let (base, query) = text.rsplit_once('?')?;
+        for pair in query.split('&') {
+            match pair.split_once('=').filter(|(key, _)| *key == name) {
+                Some((_, value)) => found = Some(percent_decode_str(value).decode_utf8_lossy().into_owned()),
+                None => kept.push(pair),
+            }
+        }
+        *text = format!("{base}?{}", kept.join("&"));
+        return found;
+    }
+    let mut rest = text.as_str();
+    while let Some((key, after)) = rest.split_once('=') {
+        let (value, next) = split_value(after.trim_start());
+        if key.trim() == name {
+            found = Some(value);
+        } else {
+            kept.push(&rest[..rest.len() - next.len()]);
+        }
+        rest = next;
+    }
+    *text = format!("{} {rest}", kept.join(" "));
+    found
+}
+
+/// Splits `text` after a value in the syntax of libpq, and returns that without its quotes and escapes.
+fn split_value(text: &str) -> (String, &str) {
+    let (mut value, mut chars, is_quoted) =
+        (String::new(), text.strip_prefix('\'').unwrap_or(text).chars(), text.starts_with('\''));
+    while let Some(next) = chars.next().filter(|next| if is_quoted { *next != '\'' } else { !next.is_whitespace() }) {
+        value.extend(if next == '\\' { chars.next() } else { Some(next) });
+    }
+    (value, chars.as_str())
 }
 
 impl Source {
@@ -84,13 +115,29 @@ impl Source {
         config.application_name(APPLICATION);
         let timeout = config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT);
         let target = Target { addresses, config, tls, is_tls_optional, timeout };
-        Ok(Self { server: Server { name: "PostgreSQL", target, database }, environment })
+        Ok(Self { server: Server::new("PostgreSQL", target, database), environment })
     }
 
     /// Returns a text that tells this database from all others. Does not retry, so that a wrong URL is reported.
     pub(super) async fn identity(&self) -> Result<String> {
         let query = "SELECT system_identifier || '/' || current_database() FROM pg_control_system()";
         self.server.connect().await?.value(query).await
+    }
+
+    /// Waits until no other process switches or aborts the migration. Returns a session that excludes them, and without
+    /// which [`Server::change`] fails.
+    pub(super) async fn lock(&self) -> Result<Session> {
+        persist(async || {
+            let mut session = self.server.connect().await?;
+            if session.value(&format!("SELECT pg_try_advisory_lock({LOCK_KEY})")).await? != "t" {
+                report("waiting for another `flotilla migrate`, which is switching or aborting");
+                session.query(&format!("SELECT pg_advisory_lock({LOCK_KEY})")).await?;
+            }
+            let id = session.value("SELECT pg_backend_pid()").await?;
+            self.server.set_fence(Some(format!("SELECT FROM pg_locks WHERE pid = {id} AND locktype = 'advisory'")));
+            Ok(session)
+        })
+        .await
     }
 
     /// Opens a connection that accepts the commands of replication.
@@ -114,7 +161,12 @@ impl Source {
             return Ok(output.stdout);
         }
         let message = String::from_utf8_lossy(&output.stderr).trim_end().to_owned();
-        Err(if message.contains("connect") { Failure::Transient(message) } else { Failure::new(message) })
+        let is_transient = ["connection to server", "terminating connection", "closed the connection"];
+        Err(if is_transient.iter().any(|words| message.contains(words)) {
+            Failure::Transient(message)
+        } else {
+            Failure::new(message)
+        })
     }
 
     /// Returns the statements that create the schema, without those that only change the settings of the session.
@@ -128,26 +180,6 @@ impl Source {
         };
         dump::read(&mut &text[..], &mut keep).map_err(|error| Failure::new(error.to_string()))?;
         Ok(statements)
-    }
-
-    /// Fails unless the statements of the schema are `expected`, now or in the exported `snapshot`.
-    pub(super) async fn check_schema(&self, expected: &BTreeSet<String>, snapshot: Option<&str>) -> Result<()> {
-        let snapshot = snapshot.map(|name| format!("--snapshot={name}"));
-        let arguments: Vec<_> = ["--schema-only"].into_iter().chain(snapshot.as_deref()).collect();
-        let current: BTreeSet<_> = self.statements(&arguments).await?.into_iter().map(|it| it.sql).collect();
-        let show = |label, sql: Option<&String>| sql.map(|sql| format!("\n{label}: {sql}")).unwrap_or_default();
-        // A new table is followed by its owner and its constraints, which say less.
-        let [added, removed] = [(&current, expected), (expected, &current)]
-            .map(|(these, others)| these.difference(others).min_by_key(|sql| !sql.starts_with("CREATE")));
-        if added.or(removed).is_none() {
-            return Ok(());
-        }
-        Err(Failure::new(format!(
-            "the schema of the source has changed since the migration began{}{}\n\
-             hint: undo the change and run the command again, or start over after `flotilla migrate abort`",
-            show("now", added),
-            show("before", removed)
-        )))
     }
 }
 
@@ -234,7 +266,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Reads all tables of a database, the largest first.
+    /// Reads all tables of a database, the smallest first.
     pub(super) async fn read_all(session: &mut Session) -> Result<Vec<Self>> {
         let query = format!(
             "SELECT t.oid, t.nspname, t.relname, greatest(t.reltuples, 0)::bigint, t.relpersistence, t.relreplident, \
@@ -244,7 +276,7 @@ impl Table {
                      AND i.indimmediate AND a.attnum = ANY ((i.indkey::int2[])[0:i.indnkeyatts - 1])) \
              FROM (SELECT c.*, n.nspname FROM {USER_RELATIONS} AND c.relkind = 'r') t \
              LEFT JOIN pg_attribute a ON a.attrelid = t.oid AND a.attnum > 0 AND NOT a.attisdropped \
-             ORDER BY t.relpages DESC, t.oid, a.attnum"
+             ORDER BY t.relpages, t.oid, a.attnum"
         );
         Ok(session.query(&query).await?.chunk_by(|a, b| a[0] == b[0]).map(Self::from_rows).collect())
     }
@@ -322,6 +354,15 @@ mod tests {
             let source = Source::new(url).unwrap();
             assert!(source.server.target.tls.is_none());
             assert_eq!((&*source.server.target.addresses[0], &*source.server.database), ("pg:5432", "shop"));
+        }
+        for text in [
+            "sslmode = require",
+            "\tsslmode='require'",
+            "sslmode=prefer sslmode=require",
+            "password='sslmode=disable \\'' sslmode=require",
+        ] {
+            let target = Source::new(&format!("host=pg user=ann {text} dbname=shop")).unwrap().server.target;
+            assert!(target.tls.is_some() && !target.is_tls_optional, "{text}");
         }
         let error = |url| Source::new(url).err().unwrap().to_string();
         assert!(error("postgresql://ann@pg/shop?sslmode=verify-full&sslrootcert=/missing").contains("cannot read"));

@@ -4,12 +4,10 @@
 //! the process's token and the position that the process last saw. A change is therefore applied once, also after a
 //! crash, after an ambiguous commit, and with a second process.
 
-use std::collections::BTreeSet;
-
 use flotilla_pgoutput::Lsn;
 
 use super::Migration;
-use super::server::{Failure, Result, Server, Session, literal, persist};
+use super::server::{Failure, Result, Server, Session, literal, literals, persist};
 
 pub(super) const DROP: &str = "DROP SCHEMA IF EXISTS flotilla_migration CASCADE";
 
@@ -56,42 +54,51 @@ pub(super) struct Record {
 
 impl Record {
     /// Returns the statements that create the record. `schema` holds the statements of the source's schema, each with
-    /// the phase in which it runs.
-    pub(super) fn create(source: &str, schema: &[(Phase, String)]) -> Vec<String> {
+    /// the phase in which it runs, and `columns` the rows of `schema::columns`.
+    pub(super) fn create(source: &str, schema: &[(Phase, String)], columns: &[Vec<String>]) -> Vec<String> {
         let (name, source) = (format!("flotilla_migration_{:08x}", rand::random::<u32>()), literal(source));
         let tables = format!(
             "CREATE SCHEMA flotilla_migration; \
              CREATE TABLE flotilla_migration.state (name text PRIMARY KEY, source text, token text, phase text, lsn text); \
              CREATE TABLE flotilla_migration.statements (number int PRIMARY KEY, due_in text, sql text); \
+             CREATE TABLE flotilla_migration.columns (name text, id text, version text, file text); \
              INSERT INTO flotilla_migration.state VALUES ('{name}', {source}, '', '{:?}', '0/0')",
             Phase::Copying
         );
-        let rows = schema
-            .iter()
-            .enumerate()
-            .map(|(number, (phase, sql))| format!("({number}, '{phase:?}', {})", literal(sql)));
-        let rows: Vec<_> = rows.collect();
-        let insert = |rows: &[String]| format!("INSERT INTO flotilla_migration.statements VALUES {}", rows.join(", "));
-        [tables].into_iter().chain(rows.chunks(100).map(insert)).collect()
+        let statement =
+            |(number, (phase, sql)): (usize, &(Phase, String))| format!("({number}, '{phase:?}', {})", literal(sql));
+        let statements = Vec::from_iter(schema.iter().enumerate().map(statement));
+        let columns = Vec::from_iter(columns.iter().map(|row| format!("({})", literals(row))));
+        let mut all = vec![tables];
+        for (table, rows) in [("statements", statements), ("columns", columns)] {
+            all.extend(
+                rows.chunks(100)
+                    .map(|rows| format!("INSERT INTO flotilla_migration.{table} VALUES {}", rows.join(", "))),
+            );
+        }
+        all
     }
 
     /// Replaces the token by that of this process. `source` identifies the source.
     pub(super) async fn take_over(target: &Server, source: &str) -> Result<Self> {
         let token = rand::random();
+        persist(async || Self::phase(target).await).await?;
         let update = format!(
             "UPDATE flotilla_migration.state SET token = '{token}' WHERE source = {} RETURNING name, phase, lsn",
             literal(source)
         );
-        let (database, rows) = (&target.database, target.run(&update).await.map_err(|it| explain_absence(it, target))?);
+        let (database, rows) = (&target.database, target.run(&update).await?);
+        target.set_fence(Some(format!("SELECT FROM flotilla_migration.state WHERE token = '{token}' FOR UPDATE")));
         let other = || Failure::new(format!("the migration into the database {database} has another source"));
         Self::from_row(rows.first().ok_or_else(other)?, token)
     }
 
     /// Returns the stored phase. Does not retry, so that a wrong address is reported.
     pub(super) async fn phase(target: &Server) -> Result<Phase> {
-        let read =
-            async { target.connect().await?.query("SELECT name, phase, lsn FROM flotilla_migration.state").await };
-        Ok(Self::from_row(&read.await.map_err(|it| explain_absence(it, target))?.concat(), 0)?.phase)
+        let absent = || Failure::new(format!("there is no migration into the database {}", target.database));
+        let mut session = connect_if_begun(target).await?.ok_or_else(absent)?;
+        Ok(Self::from_row(&session.query("SELECT name, phase, lsn FROM flotilla_migration.state").await?.concat(), 0)?
+            .phase)
     }
 
     /// Returns the record with another position.
@@ -159,27 +166,27 @@ impl Record {
     }
 }
 
-fn explain_absence(failure: Failure, target: &Server) -> Failure {
-    match failure.state() {
-        "42P01" | "3F000" | "3D000" => {
-            Failure::new(format!("there is no migration into the database {}", target.database))
+/// Returns a session in the target database, if that has a record.
+async fn connect_if_begun(target: &Server) -> Result<Option<Session>> {
+    let mut session = match target.connect().await {
+        Err(failure) if failure.state() == "3D000" => return Ok(None),
+        session => session?,
+    };
+    let query =
+        "SELECT pg_has_role(nspowner, 'admin', 'MEMBER') FROM pg_namespace WHERE nspname = 'flotilla_migration'";
+    match session.value(query).await?.as_str() {
+        "" => Ok(None),
+        "t" => Ok(Some(session)),
+        // The command would run the statements in that schema.
+        _ => {
+            Err(Failure::new("the schema flotilla_migration in Flotilla does not belong to an administrator: drop it"))
         }
-        _ => failure,
     }
 }
 
 impl Migration {
     /// Returns whether a migration has begun. Does not retry, so that a wrong address is reported.
     pub(super) async fn has_record(&self) -> Result<bool> {
-        match self.target.connect().await {
-            Ok(mut session) => Ok(!session.value("SELECT to_regclass('flotilla_migration.state')").await?.is_empty()),
-            Err(failure) if failure.state() == "3D000" => Ok(false),
-            Err(failure) => Err(failure),
-        }
-    }
-
-    /// Returns the statements of the schema that the source had when the migration began.
-    pub(super) async fn original_schema(&self) -> Result<BTreeSet<String>> {
-        Ok(self.target.run("SELECT sql FROM flotilla_migration.statements").await?.into_iter().flatten().collect())
+        Ok(connect_if_begun(&self.target).await?.is_some())
     }
 }
