@@ -50,7 +50,8 @@ def run(arguments, stores):
         saturate = ["--builtin=simple-update", "--client=32"]
         # The first round warms up. The order then lets a trend favour neither.
         for number, is_followed in enumerate((False, *(False, True, True, False) * arguments.repeats)):
-            postgres.query(f"ALTER SUBSCRIPTION {name} {'ENABLE' if is_followed else 'DISABLE'}")
+            alter = f"ALTER SUBSCRIPTION {name} {'ENABLE' if is_followed else 'DISABLE'}"
+            postgres.query("SET default_transaction_read_only = off", alter)
             if is_followed:
                 present = flotilla.value("SELECT pg_current_wal_lsn()")
                 has_caught_up = f"SELECT confirmed_flush_lsn >= '{present}' FROM pg_replication_slots"
