@@ -436,7 +436,7 @@ pub(super) fn check_writable(env: &Environment, command: &str) -> Result<()> {
     if env.settings.modes().is_read_only {
         return Err(error!(READ_ONLY_SQL_TRANSACTION, "cannot execute {command} in a read-only transaction"));
     }
-    if env.settings.rejects_writes {
+    if env.rejects_writes() {
         return Err(error!(READ_ONLY_SQL_TRANSACTION, "cannot execute {command} while flotilla.read_only is on"));
     }
     Ok(())

@@ -1,6 +1,7 @@
 """`flotilla migrate`: a database moves in and back under load, while nodes and the command are killed."""
 
 import contextlib
+import itertools
 import pathlib
 import random
 import re
@@ -13,7 +14,7 @@ import psycopg
 import check_gitea
 import harness
 from cluster import in_background, require, reserve_address
-from sites import PASSWORD
+from sites import PASSWORD, Database
 from sql_cluster import say
 
 FOLLOWING = "following the source"
@@ -185,6 +186,7 @@ def small_migration(sites, name, options=""):
     source, migrate = sites.postgres(name), lambda *words: sites.migrate(name, *words, "--jobs=1")
     sites.postgres("postgres").query(f"CREATE DATABASE {name} {options}")
     source.query("CREATE TABLE big (id serial PRIMARY KEY, v text); CREATE TABLE small (id int PRIMARY KEY, v int)")
+    source.query("ALTER TABLE big ADD added int DEFAULT 0")
     source.query("INSERT INTO big (v) SELECT chr(233) FROM generate_series(1, 100000); INSERT INTO small VALUES (1, 5)")
     kill_after(sites, migrate(), FOLLOWING)
     return source, sites.flotilla(name), migrate
@@ -199,6 +201,16 @@ def paused_at(sites, command, text):
         yield program
         program.process.send_signal(signal.SIGCONT)
         program.process.wait(300)
+
+
+def write_until_rejected(session):
+    """Returns the keys whose insertion was acknowledged."""
+    keys = set()
+    with contextlib.suppress(psycopg.errors.ReadOnlySqlTransaction, psycopg.OperationalError):
+        for key in itertools.count(100):
+            session.execute(f"INSERT INTO small VALUES ({key}, 0)")
+            keys.add(key)
+    return keys
 
 
 def interference(sites, _):
@@ -224,9 +236,20 @@ def interference(sites, _):
         number = target.value("INSERT INTO big (v) VALUES ('new') RETURNING id")
     require(stale.process.returncode != 0, stale.tail())
     require(target.value("SELECT nextval('big_id_seq')") > number, "a stale process has reset a sequence")
-    sites.workspace.run(*migrate("back"))
 
-    _, _, migrate = small_migration(sites, "latin", "ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
+    # The session is on a node that `back` cannot reach.
+    paused, others = sites.cluster.nodes[0], ",".join(target.addresses[1:])
+    with Database("disturbed", [paused.sql]).connect() as session, source.connect() as reader:
+        writes = in_background(write_until_rejected, session)
+        sites.cluster.wait("a write", lambda: source.value("SELECT count(*) > 5 FROM small"))
+        paused.child.send_signal(signal.SIGSTOP)
+        sites.workspace.run(*[others if word == ",".join(target.addresses) else word for word in migrate("back")])
+        paused.child.send_signal(signal.SIGCONT)
+        require(writes.result(60) <= {key for (key,) in source.query("SELECT id FROM small")}, "`back` has lost a write")
+        require(in_background(reader.execute, "SELECT 1").exception(), "a session of PostgreSQL has stayed read-only")
+
+    source, _, migrate = small_migration(sites, "latin", "ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
+    source.query("VACUUM FULL big")
     sites.workspace.run(*migrate("finish"))
     expect_failure(sites, migrate(), "has been migrated already")
 

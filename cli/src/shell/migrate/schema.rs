@@ -20,7 +20,8 @@ const PAUSE_FACTOR: u32 = 20;
 pub(super) async fn columns(source: &Source) -> Result<Vec<Vec<String>>> {
     let tables = format!("SELECT c.oid, c.relfilenode FROM {USER_RELATIONS} AND c.relkind = 'r'");
     let query = format!(
-        "SELECT attrelid::regclass || '.' || quote_ident(attname), attrelid || '.' || attnum, a.xmin, relfilenode \
+        "SELECT attrelid::regclass || '.' || quote_ident(attname), attrelid || '.' || attnum, \
+         CASE WHEN NOT atthasmissing THEN a.xmin END, relfilenode \
          FROM ({tables}) t JOIN pg_attribute a ON attrelid = t.oid AND attnum > 0 AND NOT attisdropped"
     );
     source.server.run(&query).await
@@ -37,8 +38,11 @@ impl Schema {
     /// Fails unless `source` has this schema, now or in the exported `snapshot`.
     pub(super) async fn check(&self, source: &Source, snapshot: Option<&str>) -> Result<()> {
         let snapshot = snapshot.map(|name| format!("--snapshot={name}"));
-        let arguments: Vec<_> = ["--schema-only"].into_iter().chain(snapshot.as_deref()).collect();
-        let current: BTreeSet<_> = source.statements(&arguments).await?.into_iter().map(|it| it.sql).collect();
+        // A switch adds a schema and triggers.
+        let arguments = ["--schema-only", "--exclude-schema=flotilla_migration"].into_iter().chain(snapshot.as_deref());
+        let current = source.statements(&Vec::from_iter(arguments)).await?.into_iter().map(|it| it.sql);
+        let current: BTreeSet<_> =
+            current.filter(|sql| !sql.starts_with("CREATE TRIGGER flotilla_migration ")).collect();
         // A new table is followed by its owner and its constraints, which say less.
         let [added, removed] = [("now", &current, &self.statements), ("before", &self.statements, &current)].map(
             |(label, these, others)| {
@@ -54,8 +58,11 @@ impl Schema {
             return changed(format!("{added}{removed}\nhint: undo the change and run the command again, or"));
         }
         let is_replaced = |now: &&Vec<String>| {
-            // A truncation gives the table a new file, and a grant gives the column a new version.
-            self.columns.get(&now[0]).is_some_and(|old| old[1] != now[1] || (old[2] != now[2] && old[3] != now[3]))
+            // A truncation gives the table a new file, and a grant gives the column a new version. `VACUUM FULL` does
+            // both if the column was added with a default, so only the checksums cover such a column.
+            self.columns
+                .get(&now[0])
+                .is_some_and(|old| old[1] != now[1] || (!old[2].is_empty() && old[2] != now[2] && old[3] != now[3]))
         };
         let columns = columns(source).await?;
         let replaced = columns.iter().find(is_replaced);

@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::try_join;
+use futures::future::{try_join, try_join3};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::server::{Failure, Result, Server, Session, drop_slot, identifier, literal, literals, persist};
 use super::source::{Table, USER_RELATIONS};
 use super::state::{self, Phase, Record};
-use super::writes::{DROP_TRIGGERS, FLOTILLA_SETTINGS, POSTGRES_SETTINGS, create_triggers};
+use super::writes::{READ_ONLY, create_triggers};
 use super::{Migration, SwitchArgs, interruptible, report};
 
 /// `finish` stops the writes once catching up has taken less than this.
@@ -79,6 +79,7 @@ impl Migration {
         report("applications can now write to Flotilla; PostgreSQL is read-only");
         interruptible(async {
             let name = &record.name;
+            self.source.server.set_default(true).await?;
             self.remove_from_source(name).await?;
             if !self.has_subscription(name).await? {
                 return self.target.run(state::DROP).await.map(drop);
@@ -158,12 +159,16 @@ impl Migration {
         let switch = async {
             let mut locks = within(args, "lock the tables", source.lock(&tables)).await?;
             within(args, "apply the last changes", apply()).await?;
-            let compared_in = self.compare(&tables, args, &mut locks).await?;
+            let compared_in = tokio::select! {
+                compared = self.compare(&tables, args) => compared?,
+                Err(failure) = locks.receive() => return Err(failure),
+            };
             let seal = async {
-                source.make_read_only(POSTGRES_SETTINGS).await?;
-                check_schema().await?;
-                locks.query(&format!("{} COMMIT", create_triggers(&tables))).await?;
+                // If this process leaves during the first request, the server must not commit it.
+                locks.query(&create_triggers(&tables)).await?;
+                locks.query("COMMIT").await?;
                 source.copy_sequences_to(&self.target).await?;
+                check_schema().await?;
                 if apply().await? { Err(Failure::new("PostgreSQL has taken a write after the marker")) } else { Ok(()) }
             };
             // The slot begins after the last change that came from PostgreSQL, so that none of those returns.
@@ -196,15 +201,11 @@ impl Migration {
         report("stopping the writes to Flotilla");
         let stopped_at = Instant::now();
         let switch = async {
-            let mut locks = within(args, "lock the tables", self.target.lock(&tables)).await?;
-            let seal = async {
-                self.target.make_read_only(FLOTILLA_SETTINGS).await?;
-                self.compare_columns(&name).await?;
-                try_join(self.target.copy_sequences_to(&self.source.server), await_changes()).await
-            };
-            within(args, "apply the last changes", seal).await?;
-            let compared_in = self.compare(&tables, args, &mut locks).await?;
-            within(args, "release the locks", locks.query("COMMIT")).await?;
+            within(args, "stop the writes", self.target.set(READ_ONLY, true)).await?;
+            let sequences = self.target.copy_sequences_to(&self.source.server);
+            within(args, "apply the last changes", try_join3(self.compare_columns(&name), sequences, await_changes()))
+                .await?;
+            let compared_in = self.compare(&tables, args).await?;
             Ok(Prepared { stopped_at, compared_in })
         };
         self.target.with_priority(switch).await
@@ -235,7 +236,7 @@ impl Migration {
                 *lock = self.source.lock().await?;
             } else if phase == Phase::Switched {
                 // No other process can have switched, so an outage of Flotilla need not stop the applications.
-                self.make_source_writable().await?;
+                self.source.server.unlock().await?;
             }
             report("undoing the switch, which has failed");
             let mut record = persist(async || record.reload(&mut self.target.connect().await?).await).await?;
@@ -254,12 +255,12 @@ impl Migration {
     pub(super) async fn undo_switch(&self, record: &mut Record) -> Result<()> {
         match record.phase {
             Phase::Switching => {
-                self.make_source_writable().await?;
+                self.source.server.unlock().await?;
                 self.remove_way_back(&record.name).await?;
                 record.enter(Phase::Following, None, &self.target).await
             }
             Phase::Returning => {
-                self.target.make_writable(FLOTILLA_SETTINGS).await?;
+                self.target.set(READ_ONLY, false).await?;
                 record.enter(Phase::Switched, None, &self.target).await
             }
             _ => Ok(()),
@@ -271,18 +272,14 @@ impl Migration {
         if record.phase == Phase::Returned {
             // The subscription must not apply a change to rows that applications have written since.
             self.remove_subscription(&record.name).await?;
-            self.make_source_writable().await?;
+            self.source.server.set_default(false).await?;
+            self.source.server.unlock().await?;
             report("applications can now write to PostgreSQL; the database in Flotilla is read-only");
+            self.target.set_default(true).await?;
         }
         self.remove_way_back(&record.name).await?;
         self.remove_from_source(&record.name).await?;
         self.target.run(state::DROP).await.map(drop)
-    }
-
-    async fn make_source_writable(&self) -> Result<()> {
-        let source = &self.source.server;
-        source.with_priority(source.change(DROP_TRIGGERS)).await?;
-        source.make_writable(POSTGRES_SETTINGS).await
     }
 
     async fn source_tables(&self) -> Result<Vec<Table>> {
@@ -290,7 +287,7 @@ impl Migration {
     }
 
     /// Fails unless all tables have the same rows on both servers. Returns the duration.
-    async fn compare(&self, tables: &[Table], args: SwitchArgs, locks: &mut Session) -> Result<Duration> {
+    async fn compare(&self, tables: &[Table], args: SwitchArgs) -> Result<Duration> {
         let began = Instant::now();
         if args.skip_checksums {
             return Ok(Duration::ZERO);
@@ -310,7 +307,6 @@ impl Migration {
         };
         tokio::select! {
             compared = all => compared,
-            Err(failure) = locks.receive() => Err(failure),
             failed = probe => failed,
         }?;
         Ok(began.elapsed())

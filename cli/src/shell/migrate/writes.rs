@@ -1,14 +1,17 @@
-//! Stops the writes to the old server of a switch, in two steps.
+//! Stops the writes to the old server of a switch.
 //!
-//! First all tables are locked. That ends with the process, even if it is killed. Then the database is made to reject
-//! writes for good. `default_transaction_read_only` tells clients so, but does not suffice: some drivers begin every
-//! transaction with `READ WRITE`. So PostgreSQL's tables get a trigger, and Flotilla has the setting `flotilla.read_only`.
+//! PostgreSQL's tables are first locked, which ends with the process even if it is killed, and then get a trigger.
+//! Flotilla has the setting `flotilla.read_only`. Both apply to open sessions at once, and so does undoing them.
+//!
+//! `default_transaction_read_only` would do neither, and some drivers begin every transaction with `READ WRITE`. It is
+//! set only after the switch, so that clients with several hosts pass over this one, and no table is added.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::report;
 use super::server::{APPLICATION, Result, Server, Session, identifier, persist};
 use super::source::Table;
 
@@ -16,9 +19,8 @@ use super::source::Table;
 const LOCK_GRACE: Duration = Duration::from_millis(500);
 /// A session that was starting may have read the old settings, and is listed only after this time.
 const STARTUP_TIME: Duration = Duration::from_millis(100);
-pub(super) const POSTGRES_SETTINGS: &[&str] = &["default_transaction_read_only"];
-pub(super) const FLOTILLA_SETTINGS: &[&str] = &["default_transaction_read_only", "flotilla.read_only"];
-pub(super) const DROP_TRIGGERS: &str = "DROP SCHEMA IF EXISTS flotilla_migration CASCADE";
+pub(super) const READ_ONLY: &str = "flotilla.read_only";
+const DEFAULT_READ_ONLY: &str = "default_transaction_read_only";
 
 /// Returns the statements that make PostgreSQL's `tables` reject all writes but those of a subscription.
 pub(super) fn create_triggers(tables: &[Table]) -> String {
@@ -61,28 +63,49 @@ impl Server {
     pub(super) async fn lock(&self, tables: &[Table]) -> Result<Session> {
         let lock =
             if tables.is_empty() { String::new() } else { format!("LOCK {} IN EXCLUSIVE MODE", Table::list(tables)) };
+        // A session that waits for a lock does not notice that its client has gone, and keeps its other locks.
         persist(async || {
             let mut session = self.connect().await?;
-            session.query(&format!("BEGIN; {lock}")).await.map(|_| session)
+            session.query(&format!("BEGIN; SET LOCAL lock_timeout = '3s'; {lock}")).await.map(|_| session)
         })
         .await
     }
 
-    /// Turns `settings` on for new sessions, and ends those of the applications.
-    pub(super) async fn make_read_only(&self, settings: &[&str]) -> Result<()> {
-        let set = |name: &&str| format!("ALTER DATABASE {} SET {name} = on;", identifier(&self.database));
-        self.change(&String::from_iter(settings.iter().map(set))).await?;
-        sleep(STARTUP_TIME).await;
-        let others = format!("datname = current_database() AND application_name <> '{APPLICATION}'");
-        // PostgreSQL hides the kind of a session that the user may not end. Those must fail the switch.
-        let clients = "usesysid IS NOT NULL AND coalesce(backend_type, 'client backend') = 'client backend'";
-        self.change(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others} AND {clients}"))
-            .await
+    /// Undoes [`Self::lock`] and [`create_triggers`], also for a session whose client has gone while it was busy.
+    pub(super) async fn unlock(&self) -> Result<()> {
+        let own = format!("datname = current_database() AND application_name = '{APPLICATION}'");
+        let holders = "SELECT pid FROM pg_locks WHERE locktype = 'relation' AND mode = 'ExclusiveLock'";
+        self.change(&format!(
+            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE {own} AND pid IN ({holders})"
+        ))
+        .await?;
+        self.with_priority(self.change("DROP SCHEMA IF EXISTS flotilla_migration CASCADE")).await
     }
 
-    /// Undoes [`Self::make_read_only`].
-    pub(super) async fn make_writable(&self, settings: &[&str]) -> Result<()> {
-        let reset = |name: &&str| format!("ALTER DATABASE {} RESET {name};", identifier(&self.database));
-        self.change(&String::from_iter(settings.iter().map(reset))).await
+    /// Turns a setting of the database on, or resets it.
+    pub(super) async fn set(&self, name: &str, is_on: bool) -> Result<()> {
+        let action = if is_on { format!("SET {name} = on") } else { format!("RESET {name}") };
+        self.change(&format!("ALTER DATABASE {} {action}", identifier(&self.database))).await
+    }
+
+    /// Changes the default of the database, and ends the sessions of the applications, which have the old one.
+    pub(super) async fn set_default(&self, is_read_only: bool) -> Result<()> {
+        self.set(DEFAULT_READ_ONLY, is_read_only).await?;
+        sleep(STARTUP_TIME).await;
+        let others = format!("datname = current_database() AND application_name <> '{APPLICATION}'");
+        // Only a superuser may end the session of a superuser. PostgreSQL hides the kind of some others.
+        let is_superuser = |role| format!("(SELECT rolsuper FROM pg_roles WHERE rolname = {role})");
+        let may_end = format!("({} OR NOT {})", is_superuser("current_user"), is_superuser("usename"));
+        let clients = format!("{may_end} AND coalesce(backend_type, 'client backend') = 'client backend'");
+        match self
+            .change(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others} AND {clients}"))
+            .await
+        {
+            Err(failure) if failure.state() == "42501" => {
+                report(&format!("warning: some sessions stay open: {failure}"))
+            }
+            result => result?,
+        }
+        Ok(())
     }
 }

@@ -10,6 +10,7 @@ mod large_values;
 mod memory;
 mod privileges;
 mod progress;
+mod read_only;
 mod settings;
 mod spill;
 mod work;
@@ -25,6 +26,7 @@ pub use self::memory::{
 pub use self::privileges::Login;
 pub use self::privileges::{LaterCatalog, Subject};
 pub use self::progress::{Phase, Progress};
+pub use self::read_only::READ_ONLY;
 pub use self::settings::*;
 pub use self::spill::SpillDisk;
 pub use self::spill::{SpillAccount, SpillSpace, io_failed};

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use flotilla_sql_functions::context::{Settings, Source, unknown_setting, value_text};
+use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_functions::context::{READ_ONLY, Settings, Source, unknown_setting, value_text};
 use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
 use flotilla_sql_types::schema::{Defaults, DefaultsKind, Descriptor, Oid};
 use flotilla_system::auth::ADMIN;
+use flotilla_types::ClusterVersion;
 use pg_query::protobuf::{AlterDatabaseSetStmt, AlterRoleSetStmt, VariableSetKind, VariableSetStmt};
 
 use crate::ddl::editor::Editor;
@@ -76,6 +78,9 @@ async fn alter(
         (Some(value), _) => {
             check_privilege(name, is_admin)?;
             check_value(editor, name, &value).await?;
+            if name == READ_ONLY {
+                end_writes(editor, scope).await?;
+            }
             match position {
                 Some(position) => row.settings[position].1 = value,
                 None => row.settings.push((name.to_owned(), value)),
@@ -99,6 +104,17 @@ async fn alter(
     }
     if *role != *editor.env().user {
         editor.context.catalog.announce_change();
+    }
+    Ok(())
+}
+
+/// Waits for the writers of the tables in `database`. One that has not seen this transaction cannot commit after it.
+async fn end_writes(editor: &Editor<'_>, database: Oid) -> Result<()> {
+    editor.txn().router().require_version(ClusterVersion::V0_2)?;
+    let snapshot = editor.snapshot().clone();
+    let relations: Vec<_> = snapshot.children(database).flat_map(|schema| snapshot.children(schema)).collect();
+    for id in relations.into_iter().filter(|id| !id.is_temporary() && database != Oid::NONE) {
+        editor.context.catalog.lock_for_scan(id, LockMode::Share).await?;
     }
     Ok(())
 }

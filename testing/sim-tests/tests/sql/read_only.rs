@@ -204,3 +204,26 @@ fn a_read_only_transaction_waits_for_no_other_region_and_no_failed_node() {
         assert!(!waits(&mut sql, &session, block));
     });
 }
+
+#[test]
+fn read_only_database_rejects_the_writes_of_open_sessions_until_it_is_reset() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (admin, open, idle) = (sql.connect(1), sql.connect(2), sql.connect(3));
+        sql.run(&admin, "CREATE TABLE t (id int PRIMARY KEY); SET flotilla.read_only = off");
+        sql.run(&open, "BEGIN; INSERT INTO t VALUES (1)");
+        let alter = sql.start_and_pause(&admin, "ALTER DATABASE flotilla SET flotilla.read_only = on");
+        let waiting = sql.start_and_pause(&idle, "INSERT INTO t VALUES (2)");
+        assert!(!alter.is_complete());
+        sql.run(&open, "COMMIT");
+        sql.wait(&alter).unwrap();
+        let rows = sql.run(&admin, "TABLE t");
+        assert_eq!(sql.wait(&waiting).is_ok(), rows.len() == 2, "a write has followed the change");
+        let new = sql.connect(3);
+        for session in [&open, &new] {
+            assert_eq!(sql.error(session, "SET TRANSACTION READ WRITE; DELETE FROM t"), "25006");
+        }
+        sql.run(&admin, "ALTER DATABASE flotilla RESET flotilla.read_only");
+        [&open, &new].into_iter().for_each(|session| drop(sql.run(session, "DELETE FROM t")));
+    });
+}

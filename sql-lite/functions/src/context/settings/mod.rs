@@ -50,7 +50,7 @@ pub struct Settings {
     pub style: TextStyle,
     /// Whether writes neither check foreign keys nor run their actions.
     pub skips_foreign_keys: bool,
-    /// Whether writes fail, whatever the mode of the transaction.
+    /// See `Environment::rejects_writes`.
     pub rejects_writes: bool,
     /// Schema names, unquoted. `$user` stands for the user's name.
     pub search_path: Arc<[String]>,
