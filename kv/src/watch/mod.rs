@@ -115,8 +115,8 @@ impl Router {
         watch.wait_for(|found| (found.frontier() >= up_to).then(|| found.take(after, up_to))).await
     }
 
-    /// Starts the subscription of [`Self::take_recent_changes`] and waits in the same way, but takes no changes. Returns
-    /// the timestamp up to which the span is resolved.
+    /// Starts the subscription of [`Self::take_recent_changes`] and waits in the same way, but takes no changes.
+    /// Returns the timestamp up to which the span is resolved.
     pub async fn await_recent_changes(&self, request: RecentChanges) -> Timestamp {
         let resolved = |found: &mut Subscription| Some(found.frontier()).filter(|it| *it >= request.up_to);
         self.watch_passively(&request).wait_for(resolved).await

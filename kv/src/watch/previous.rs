@@ -62,8 +62,8 @@ impl Router {
     /// Reads the rows that `keys` had at the past timestamp `at`.
     ///
     /// # Errors
-    /// Returns `ResultTooLarge` if there are several keys, and their rows exceed the size of a watch's batch. Fails after
-    /// ten seconds. See [`KvError`] for the rest.
+    /// Returns `ResultTooLarge` if there are several keys, and their rows exceed the size of a watch's batch. Fails
+    /// after ten seconds. See [`KvError`] for the rest.
     pub fn get_many_at(&self, keys: Vec<Key>, at: Timestamp) -> BoxFuture<'_, Result<Vec<Option<Row>>, KvError>> {
         Box::pin(async move {
             let bytes_max = if keys.len() == 1 { u64::MAX } else { self.shared.config.watch.batch_bytes as u64 };

@@ -90,7 +90,8 @@ impl Collector<'_> {
         loop {
             let page = versions.next().await?;
             let is_last = page.is_none();
-            // The oldest version of each key, which has replaced the value at `after`. The next page may continue a key.
+            // The oldest version of each key, which has replaced the value at `after`. The next page may continue a
+            // key.
             let mut oldest = Vec::new();
             for change in page.into_iter().flatten() {
                 match held.replace(change.clone()) {

@@ -256,7 +256,7 @@ mod tests {
             (r#"CREATE_REPLICATION_SLOT s LOGICAL "pgoutput" NOEXPORT_SNAPSHOT"#, create(SnapshotAction::Nothing)),
             ("DROP_REPLICATION_SLOT s WAIT", Command::DropSlot { slot: "s".to_owned(), waits: true }),
             (
-                r#"START_REPLICATION SLOT s LOGICAL 1/A ("proto_version" '3', messages, publication_names 'A, "B""''"')"#,
+                r#"START_REPLICATION SLOT s LOGICAL 1/A ("proto_version" '3',messages,publication_names 'A, "B""''"')"#,
                 Command::Start { slot: "s".to_owned(), lsn: Lsn(0x1_0000_000A), publications },
             ),
         ] {

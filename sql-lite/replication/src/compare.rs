@@ -28,8 +28,8 @@ const OLD: u8 = 1;
 enum Kept {
     Nothing,
     Update,
-    /// A deletion and an insertion. The subscriber's values in the added columns are unknown, so an update might collide
-    /// with them in a unique index.
+    /// A deletion and an insertion. The subscriber's values in the added columns are unknown, so an update might
+    /// collide with them in a unique index.
     Replacement,
     /// An insertion, after a truncation of the table. Without a key, those values also keep a deletion from finding it.
     Truncation,

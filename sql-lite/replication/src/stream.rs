@@ -155,7 +155,8 @@ async fn exchange(
                 let feedback = Feedback::decode(message).map_err(|cause| error!(PROTOCOL_VIOLATION, "{cause}"))?;
                 let mut status = status.lock();
                 let [sent, _, flushed, _] = status.positions;
-                status.positions = [sent, feedback.written.0, feedback.flushed.0.min(sent).max(flushed), feedback.applied.0];
+                let flushed = feedback.flushed.0.min(sent).max(flushed);
+                status.positions = [sent, feedback.written.0, flushed, feedback.applied.0];
                 status.feedback_time = Some(micros(clock.physical()).0);
                 (last_feedback, needs_keepalive) = (clock.mono(), feedback.needs_keepalive);
             }

@@ -30,7 +30,7 @@ def run(arguments, stores):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--rows", type=int, default=1_000_000, help="rows of the database, and of the large transaction")
+    parser.add_argument("--rows", type=int, default=1_000_000, help="rows of the database and the large transaction")
     parser.add_argument("--rate", type=int, default=100, help="transactions of pgbench per second")
     parser.add_argument("--part", action="append", choices=[part.__name__ for part in PARTS], help="run only this part")
     return run_script(parser, run, "replication")

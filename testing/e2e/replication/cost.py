@@ -33,7 +33,7 @@ def measure(origin, copy, seconds, *options):
 
 
 def run(arguments, stores):
-    with sites.start(stores, timeout=900) as servers:
+    with sites.start(stores, timeout=900, memory=arguments.memory) as servers:
         postgres, flotilla = servers.postgres("shop", create=True), servers.flotilla("shop")
         postgres.pgbench("--initialize", "--scale=10")
         postgres.query("ALTER TABLE pgbench_history REPLICA IDENTITY FULL")
@@ -43,7 +43,7 @@ def run(arguments, stores):
             moving.await_following(program)
             copy_seconds = time.monotonic() - began
             rate, forward = measure(postgres, flotilla, 2 * arguments.seconds, "--client=8", f"--rate={arguments.rate}")
-            load = in_background(postgres.pgbench, "--no-vacuum", "--client=8", f"--rate={arguments.rate}", "--time=600")
+            load = in_background(postgres.pgbench, "-n", "--client=8", f"--rate={arguments.rate}", "--time=600")
             stop = moving.switch(servers, servers.migrate("shop", "finish", "--way-back", flotilla.url))
             load.exception()
         name, results, lags = postgres.value("SELECT subname FROM pg_subscription"), {False: [], True: []}, []
@@ -76,6 +76,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--seconds", type=int, default=30, help="duration of each round")
     parser.add_argument("--repeats", type=int, default=2, help="number of groups of four rounds")
+    parser.add_argument("--memory", default="1GiB", help="the memory of each node")
     parser.add_argument("--rate", type=int, default=500, help="transactions of pgbench per second during the migration")
     return run_script(parser, run, "replication-cost")
 

@@ -68,7 +68,8 @@ class Load:
 
     def await_writes(self, cluster):
         count = len(self.receipts) + 5
-        cluster.wait("more writes", lambda: len(self.receipts) >= count or self.tasks[1].done() and self.tasks[1].result())
+        raise_error = lambda: self.tasks[1].done() and self.tasks[1].result()
+        cluster.wait("more writes", lambda: len(self.receipts) >= count or raise_error())
 
     def stop(self):
         self.is_stopping.set()
@@ -216,6 +217,7 @@ def write_until_rejected(session):
 def interference(sites, _):
     """Other processes, other sessions and an outage get in the way of a switch."""
     source, target, migrate = small_migration(sites, "disturbed")
+    paused, others = sites.cluster.nodes[0], Database("disturbed", target.addresses[1:])
     with paused_at(sites, migrate("finish", "--timeout=5s"), "comparing checksums") as program:
         for node in sites.cluster.nodes:
             node.child.send_signal(signal.SIGSTOP)
@@ -226,8 +228,8 @@ def interference(sites, _):
     require("PostgreSQL takes writes" in program.output(), program.tail())
 
     with paused_at(sites, migrate("finish"), "comparing checksums") as stale:
-        source.query("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'flotilla migrate'")
-        with paused_at(sites, migrate("finish", "--way-back", target.url), "comparing checksums") as program:
+        source.query("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name ~ 'migrate'")
+        with paused_at(sites, migrate("finish", "--way-back", others.url), "comparing checksums") as program:
             truncation = in_background(source.query, "TRUNCATE small")
             sites.cluster.wait("TRUNCATE to wait", lambda: source.value("SELECT bool_or(NOT granted) FROM pg_locks"))
             follower = in_background(sites.workspace.attempt, *migrate())
@@ -238,14 +240,14 @@ def interference(sites, _):
     require(target.value("SELECT nextval('big_id_seq')") > number, "a stale process has reset a sequence")
 
     # The session is on a node that `back` cannot reach.
-    paused, others = sites.cluster.nodes[0], ",".join(target.addresses[1:])
     with Database("disturbed", [paused.sql]).connect() as session, source.connect() as reader:
         writes = in_background(write_until_rejected, session)
         sites.cluster.wait("a write", lambda: source.value("SELECT count(*) > 5 FROM small"))
         paused.child.send_signal(signal.SIGSTOP)
-        sites.workspace.run(*[others if word == ",".join(target.addresses) else word for word in migrate("back")])
+        hosts = {",".join(target.addresses): ",".join(others.addresses)}
+        sites.workspace.run(*[hosts.get(word, word) for word in migrate("back")])
         paused.child.send_signal(signal.SIGCONT)
-        require(writes.result(60) <= {key for (key,) in source.query("SELECT id FROM small")}, "`back` has lost a write")
+        require(writes.result(60) <= {key for (key,) in source.query("SELECT id FROM small")}, "a write is lost")
         require(in_background(reader.execute, "SELECT 1").exception(), "a session of PostgreSQL has stayed read-only")
 
     source, _, migrate = small_migration(sites, "latin", "ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
@@ -283,7 +285,8 @@ def gitea(sites, _):
         host, port = address.split(":")
         named = harness.Database(f"postgresql://root@{database.addresses[0]}/gitea")
         text = check_gitea.CONFIG.format(folder=workspace.folder, database=named, host=host, port=port)
-        return ["gitea", "--config", workspace.write("app.ini", text.replace("[server]", f"PASSWD = {PASSWORD}\n[server]"))]
+        text = text.replace("[server]", f"PASSWD = {PASSWORD}\n[server]")
+        return ["gitea", "--config", workspace.write("app.ini", text)]
 
     program = configure(source)
     workspace.run(*program, "migrate")

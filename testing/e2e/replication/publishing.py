@@ -73,7 +73,8 @@ def subscriber(sites, arguments):
     dump = sites.workspace.run("pg_dump", "--schema-only", publisher.url)
     require("CREATE PUBLICATION everything FOR ALL TABLES" in dump, "pg_dump has left out the publication")
     copy.query("DROP SUBSCRIPTION everything")
-    require(publisher.value("SELECT count(*) FROM pg_replication_slots WHERE database = 'published'") == 0, "a slot is left")
+    slots = publisher.query("SELECT slot_name FROM pg_replication_slots WHERE database = 'published'")
+    require(not slots, f"the subscriber has left {slots}")
 
 
 def recvlogical(sites, _):

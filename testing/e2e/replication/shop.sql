@@ -18,16 +18,19 @@ INSERT INTO samples VALUES (
     E'a\tb\nc\\.''Ö', 'x ', 'ab', 'name', 'q', '\x00ff5c',
     '0044-03-15 BC', '24:00', '01:02:03.456+05:30', '2024-02-29 01:02:03.456', '2024-01-01 12:00+03',
     '-1 year 2 mons -3 days 04:05:06.789', '00000000-0000-0000-0000-000000000001', '::1/64', '10.0.0.0/8',
-    '{ "a" : 1,"a":2 }', '{"b": [1.50, null, "ä"]}', 4294967295, 'integer', '77', '(1,2)', '16/B374D848', 'it''s fine', 'a@b',
+    '{ "a" : 1,"a":2 }', '{"b": [1.50, null, "ä"]}', 4294967295, 'integer', '77', '(1,2)', '16/B374D848',
+    'it''s fine', 'a@b',
     '{1,NULL}', '{"","NULL","a,b"}', '{sad}', '{infinity}'
 );
-INSERT INTO samples (f4, f8, n, d, ts, t, by, numbers) VALUES ('NaN', '-0', 'NaN', 'infinity', '-infinity', '', '', '{}');
+INSERT INTO samples (f4, f8, n, d, ts, t, by, numbers)
+    VALUES ('NaN', '-0', 'NaN', 'infinity', '-infinity', '', '', '{}');
 INSERT INTO samples DEFAULT VALUES;
 
 -- PostgreSQL stores `body` apart from the row, and leaves it out of an update that keeps it.
 CREATE TABLE "Odd Schema"."Documents" (id integer PRIMARY KEY, rank integer NOT NULL UNIQUE, body text);
 INSERT INTO "Odd Schema"."Documents"
-    SELECT n, n, (SELECT string_agg(md5((n * k)::text), '') FROM generate_series(1, 300) k) FROM generate_series(1, 6) n;
+    SELECT n, n, (SELECT string_agg(md5((n * k)::text), '') FROM generate_series(1, 300) k)
+    FROM generate_series(1, 6) n;
 
 CREATE TABLE tags (name text, weight integer);
 ALTER TABLE tags REPLICA IDENTITY FULL;

@@ -27,7 +27,8 @@ class Database:
 
     @property
     def url(self):
-        return f"postgresql://root:{PASSWORD}@{','.join(random.sample(self.addresses, len(self.addresses)))}/{self.name}"
+        hosts = ",".join(random.sample(self.addresses, len(self.addresses)))
+        return f"postgresql://root:{PASSWORD}@{hosts}/{self.name}"
 
     def connect(self):
         return psycopg.connect(self.url, autocommit=True, connect_timeout=30, options=OPTIONS)
@@ -55,7 +56,7 @@ class Database:
 
 
 class Sites:
-    """Three nodes with 1 GiB of memory each, and a PostgreSQL server."""
+    """Three nodes and a PostgreSQL server."""
 
     def __init__(self, cluster, address, workspace):
         self.cluster, self.address, self.workspace = cluster, address, workspace
@@ -97,10 +98,11 @@ class Sites:
 
 
 @contextlib.contextmanager
-def start(stores, timeout):
+def start(stores, timeout, memory="1GiB"):
     root, address = pathlib.Path(stores).resolve(), reserve_address()
     settings = ["--wal_level=logical", "--wal_retrieve_retry_interval=1s", "--log_min_messages=panic"]
-    with servers.postgres(None, address, settings) as dsn, SqlCluster(root, timeout, extra=["--memory=1GiB"]) as cluster:
+    options = [f"--memory={memory}"]
+    with servers.postgres(None, address, settings) as dsn, SqlCluster(root, timeout, extra=options) as cluster:
         servers.execute(dsn, f"ALTER ROLE root PASSWORD '{PASSWORD}'")
         workspace = Workspace(root / "programs")
         workspace.variables["PGOPTIONS"] = OPTIONS

@@ -170,16 +170,15 @@ impl Migration {
                 || Failure::Transient(format!("the table {} was truncated, so the copy starts again", table.name));
             is_intact.await?.then_some(()).ok_or_else(truncated)
         };
-        let copied =
-            stream::iter(tables).map(|table| copy(table)).buffer_unordered(self.jobs).try_collect::<()>().await;
+        let copied = stream::iter(tables).map(copy).buffer_unordered(self.jobs).try_collect::<()>().await;
         let rows = bar.position();
         bar.finish_and_clear();
         copied.inspect(|()| report(&format!("copied {rows} rows")))
     }
 
-    /// Replaces the rows of a table in one transaction. `rows` counts those that were added to `bar`. Returns `false` if
-    /// the table may have been truncated, which also empties it in older snapshots. The small tables, for which that is
-    /// more likely, are copied first.
+    /// Replaces the rows of a table in one transaction. `rows` counts those that were added to `bar`. Returns `false`
+    /// if the table may have been truncated, which also empties it in older snapshots. The small tables, for which that
+    /// is more likely, are copied first.
     async fn copy_table(
         &self,
         table: &Table,
@@ -193,7 +192,8 @@ impl Migration {
         let import =
             format!("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT {}", literal(snapshot));
         let is_emptied = format!(
-            "SELECT NOT EXISTS (TABLE {name}) AND relfilenode <> pg_relation_filenode(oid) FROM pg_class WHERE oid = {}",
+            "SELECT NOT EXISTS (TABLE {name}) AND relfilenode <> pg_relation_filenode(oid) \
+             FROM pg_class WHERE oid = {}",
             table.id
         );
         if source.value(&format!("{import}; {is_emptied}")).await? == "t" {
@@ -243,7 +243,8 @@ impl Migration {
     /// roles that they need.
     async fn run_statements(&self, record: &Record, count: usize) -> Result<()> {
         let due = format!(
-            "SELECT number, sql FROM flotilla_migration.statements WHERE due_in = '{:?}' ORDER BY number LIMIT {count} FOR UPDATE",
+            "SELECT number, sql FROM flotilla_migration.statements WHERE due_in = '{:?}' \
+             ORDER BY number LIMIT {count} FOR UPDATE",
             record.phase
         );
         let bar = progress::bar(None, false);

@@ -30,8 +30,8 @@ const IDLE_DELAY: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Migration {
-    /// Applies changes up to the position `marker`, which [`Self::write_marker`] has returned, or else for ever. Returns
-    /// whether there were any.
+    /// Applies changes up to the position `marker`, which [`Self::write_marker`] has returned, or else for ever.
+    /// Returns whether there were any.
     pub(super) async fn follow(&self, record: &Record, marker: Option<Lsn>) -> Result<bool> {
         let (status, changes) = (Status::new(marker.is_some()), Cell::new(0));
         let result = persist(async || Follower::start(self, record, &changes, &status).await?.run(marker).await).await;

@@ -149,8 +149,8 @@ impl Migration {
         }
     }
 
-    /// Makes this process the only one that may change the migration, and undoes what a killed switch has left. No other
-    /// process can take over for as long as the returned session exists.
+    /// Makes this process the only one that may change the migration, and undoes what a killed switch has left. No
+    /// other process can take over for as long as the returned session exists.
     async fn take_over(&self) -> Result<(Record, Session)> {
         let identity = self.source.identity().await?;
         let lock = self.source.lock().await?;

@@ -16,7 +16,8 @@ const INTERVAL_MAX: Duration = Duration::from_secs(300);
 const PAUSE_FACTOR: u32 = 20;
 
 /// Returns a row for each column of the source: its name, its id, the version of its definition, and its table's file.
-/// These show what a dump does not: a table or a column that has replaced an equal one, or a conversion to the same type.
+/// These show what a dump does not: a table or a column that has replaced an equal one, or a conversion to the same
+/// type.
 pub(super) async fn columns(source: &Source) -> Result<Vec<Vec<String>>> {
     let tables = format!("SELECT c.oid, c.relfilenode FROM {USER_RELATIONS} AND c.relkind = 'r'");
     let query = format!(

@@ -59,7 +59,8 @@ impl Record {
         let (name, source) = (format!("flotilla_migration_{:08x}", rand::random::<u32>()), literal(source));
         let tables = format!(
             "CREATE SCHEMA flotilla_migration; \
-             CREATE TABLE flotilla_migration.state (name text PRIMARY KEY, source text, token text, phase text, lsn text); \
+             CREATE TABLE flotilla_migration.state \
+                 (name text PRIMARY KEY, source text, token text, phase text, lsn text); \
              CREATE TABLE flotilla_migration.statements (number int PRIMARY KEY, due_in text, sql text); \
              CREATE TABLE flotilla_migration.columns (name text, id text, version text, file text); \
              INSERT INTO flotilla_migration.state VALUES ('{name}', {source}, '', '{:?}', '0/0')",

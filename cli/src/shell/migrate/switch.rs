@@ -29,7 +29,7 @@ struct Prepared {
     compared_in: Duration,
 }
 
-/// Runs a step during which writes are stopped.
+/// Runs a step of a switch.
 async fn within<T>(args: SwitchArgs, step: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
     let limit = humantime::format_duration(args.timeout);
     timeout(args.timeout, work).await.map_err(|_| Failure::new(format!("cannot {step} within {limit} (--timeout)")))?
@@ -118,8 +118,8 @@ impl Migration {
         Ok(())
     }
 
-    /// Returns the error of `abort` without a record. The source may serve a migration into another database, so nothing
-    /// is removed from it.
+    /// Returns the error of `abort` without a record. The source may serve a migration into another database, so
+    /// nothing is removed from it.
     async fn describe_leftovers(&self) -> Result<Failure> {
         let query = "SELECT pubname FROM pg_publication WHERE pubname LIKE 'flotilla\\_migration\\_%'";
         let hint = |name: &String| {
@@ -195,7 +195,7 @@ impl Migration {
             self.await_way_back(&name, &format!("confirmed_flush_lsn >= '{lsn}'")).await
         };
         report("waiting for PostgreSQL to catch up; if it does not, see its log");
-        await_changes().await?;
+        within(args, "let PostgreSQL catch up", await_changes()).await?;
         record.enter(Phase::Returning, None, &self.target).await?;
 
         report("stopping the writes to Flotilla");
@@ -298,7 +298,7 @@ impl Migration {
             let (name, rows) = (&table.name, format!("{} rows in PostgreSQL, {} in Flotilla", source[0], target[0]));
             if source == target { Ok(()) } else { Err(Failure::new(format!("the table {name} differs: {rows}"))) }
         };
-        let all = stream::iter(tables).map(|table| compare(table)).buffer_unordered(self.jobs).try_collect::<()>();
+        let all = stream::iter(tables).map(compare).buffer_unordered(self.jobs).try_collect::<()>();
         let probe = async {
             loop {
                 sleep(PROBE_INTERVAL).await;

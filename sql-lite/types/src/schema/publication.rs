@@ -13,8 +13,8 @@ use super::{Header, Index, Oid, ReplicaIdentity, Snapshot, Table};
 pub struct Publication {
     pub header: Header,
     pub actions: Actions,
-    /// The listed tables, each with the OID of its row in `pg_publication_rel`, or `None` for `FOR ALL TABLES`. Dropping
-    /// a table does not change its publications, so some may no longer exist.
+    /// The listed tables, each with the OID of its row in `pg_publication_rel`, or `None` for `FOR ALL TABLES`.
+    /// Dropping a table does not change its publications, so some may no longer exist.
     pub members: Option<BTreeMap<Oid, Oid>>,
 }
 

@@ -1,7 +1,7 @@
 //! A model of a PostgreSQL subscriber, which is compared with the publisher's history.
 //!
-//! Columns named `id` or `u` have a unique index, which is checked after each change. A column that a row lacks is NULL,
-//! except that the column `d7` has the default 7, and so on.
+//! Columns named `id` or `u` have a unique index, which is checked after each change. A column that a row lacks is
+//! NULL, except that the column `d7` has the default 7, and so on.
 
 use std::collections::BTreeMap;
 
