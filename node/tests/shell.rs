@@ -105,7 +105,7 @@ COPY public.film (id) FROM stdin;
 1
 \.
 CREATE INDEX film_words ON public.film USING gin (words);
-CREATE ROLE bob;
+CREATE ROLE bob LOGIN PASSWORD 'a-long-secret';
 GRANT SELECT ON TABLE public.taxes TO readers, bob;
 SELECT nope FROM pg_class;
 CREATE DATABASE english LOCALE = 'en_US.UTF-8';

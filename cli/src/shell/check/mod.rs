@@ -119,7 +119,8 @@ impl<W: Write> Check<W> {
             }
             Err(error) => error,
         };
-        if is_data && error.state == "23503" {
+        // The temporary node has no TLS, unlike a cluster that has passwords.
+        if (is_data && error.state == "23503") || error.message.starts_with("passwords require TLS") {
             return Ok(());
         }
         // A statement that is too large or too deep for the server is not parsed here either.

@@ -61,7 +61,7 @@ impl Migration {
             if self.has_record().await? {
                 return Ok(());
             }
-            let object = session.value(&format!("SELECT c.relname FROM {USER_RELATIONS} LIMIT 1")).await?;
+            let object = session.value(&format!("SELECT c.oid::regclass FROM {USER_RELATIONS} LIMIT 1")).await?;
             if !object.is_empty() {
                 return Err(Failure::new(format!(
                     "the database {database} in Flotilla is not empty, but has {object}: name another with --database"
@@ -168,7 +168,9 @@ impl Migration {
             });
             let truncated =
                 || Failure::Transient(format!("the table {} was truncated, so the copy starts again", table.name));
-            is_intact.await?.then_some(()).ok_or_else(truncated)
+            let is_intact =
+                is_intact.await.inspect_err(|_| bar.suspend(|| report(&format!("cannot copy {}", table.name))));
+            is_intact?.then_some(()).ok_or_else(truncated)
         };
         let copied = stream::iter(tables).map(copy).buffer_unordered(self.jobs).try_collect::<()>().await;
         let rows = bar.position();

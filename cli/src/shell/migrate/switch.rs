@@ -238,7 +238,7 @@ impl Migration {
                 // No other process can have switched, so an outage of Flotilla need not stop the applications.
                 self.source.server.unlock().await?;
             }
-            report("undoing the switch, which has failed");
+            report("the switch has failed; undoing its steps");
             let mut record = persist(async || record.reload(&mut self.target.connect().await?).await).await?;
             self.undo_switch(&mut record).await
         };
@@ -293,10 +293,14 @@ impl Migration {
             return Ok(Duration::ZERO);
         }
         report("comparing checksums");
+        let hint = "hint: correct the rows on the new server, or start over after `flotilla migrate abort`";
+        let differs = |name: &str, rows: String| {
+            Failure::new(format!("the checksum of the table {name} differs, with {rows}\n{hint}"))
+        };
         let compare = async |table: &Table| {
             let (source, target) = try_join(self.source.server.checksum(table), self.target.checksum(table)).await?;
-            let (name, rows) = (&table.name, format!("{} rows in PostgreSQL, {} in Flotilla", source[0], target[0]));
-            if source == target { Ok(()) } else { Err(Failure::new(format!("the table {name} differs: {rows}"))) }
+            let (name, rows) = (&table.name, format!("{} rows in PostgreSQL and {} in Flotilla", source[0], target[0]));
+            if source == target { Ok(()) } else { Err(differs(name, rows)) }
         };
         let all = stream::iter(tables).map(compare).buffer_unordered(self.jobs).try_collect::<()>();
         let probe = async {

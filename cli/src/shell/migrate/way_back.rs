@@ -22,7 +22,7 @@ impl Migration {
             self.target.names(&columns).await?.difference(&self.source.server.names(&columns).await?).next()
         {
             return Err(Failure::new(format!(
-                "PostgreSQL lacks the column {column}, which Flotilla has: add it there"
+                "PostgreSQL lacks the column {column}, which Flotilla has: add it or its table there"
             )));
         }
         let published = format!("SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = '{name}'");
