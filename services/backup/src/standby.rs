@@ -1,6 +1,7 @@
 //! What a cluster records about its role as a standby, or as a primary that has handed over to one
 //! (docs/design/backup.md, "Standbys"). The jobs are in `restore`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_kv::Router;
@@ -13,8 +14,16 @@ use serde::{Deserialize, Serialize};
 use crate::collection::format_time;
 use crate::environment::Environment;
 use crate::payload::{DEMOTE, Payload, RestoreWork, resume_in};
-use crate::restore::Demotion;
 use crate::{BackupId, Result, access};
+
+/// The checkpoint of the job that demotes a primary.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Demotion {
+    /// The cluster has no writes after this time.
+    pub(crate) at: BackupId,
+    /// The continuous backups at that time, whose segments say that the cluster is demoted.
+    pub(crate) urls: BTreeSet<String>,
+}
 
 /// The stages of a standby, in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

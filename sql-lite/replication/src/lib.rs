@@ -15,7 +15,7 @@
 //! | `publisher` | divides time into rounds, and checks the privileges |
 //! | `schemas` | the published tables at each timestamp of a round, and what a schema change means for their rows |
 //! | `feed` | reads the versions of a span, without affecting writers |
-//! | `collect`, `compare` | turn versions, and the contents of replaced storage, into records |
+//! | `collect` | turns versions, and the contents of replaced storage, into records |
 //! | `record` | the order in which changes are sent |
 //! | `encode` | turns sorted records into messages |
 //!
@@ -26,7 +26,6 @@
 
 mod collect;
 mod command;
-mod compare;
 mod encode;
 mod feed;
 mod publisher;

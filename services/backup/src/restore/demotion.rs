@@ -1,32 +1,22 @@
 //! The job that makes a primary reject writes for a planned switch to its standby. It never finishes: the cluster is
 //! read-only for as long as the job exists, and cancelling it lets the cluster accept writes again.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_system::jobs::{JobContext, JobKind, JobUpdate};
 use flotilla_types::{Key, KeySpan, Timestamp, keys};
 use futures::future::BoxFuture;
-use serde::{Deserialize, Serialize};
 
 use super::destination::Destination;
 use crate::collection::format_time;
 use crate::create::choose_end;
 use crate::environment::Environment;
-use crate::{BackupId, BackupLocation, Result, access, schedule};
+use crate::standby::Demotion;
+use crate::{BackupLocation, Result, access, schedule};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const WAITING: &str = "waiting for the continuous backup: see its job in `flotilla jobs ls`";
-
-/// The checkpoint of the job.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Demotion {
-    /// The cluster has no writes after this time.
-    pub(crate) at: BackupId,
-    /// The continuous backups at that time, whose segments say that the cluster is demoted.
-    urls: BTreeSet<String>,
-}
 
 pub(crate) struct DemotionJob(pub(crate) Arc<Environment>);
 

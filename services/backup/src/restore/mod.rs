@@ -27,7 +27,7 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 
 use self::checkpoint::{Checkpoint, Stage};
-pub(crate) use self::demotion::{Demotion, DemotionJob};
+pub(crate) use self::demotion::DemotionJob;
 use self::follow::Follower;
 use self::stages::{Restore, wait_for_clock};
 use crate::abandoned::release_abandoned_ranges;

@@ -1,5 +1,7 @@
 //! Finds the changes of the published tables in one round.
 
+mod compare;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -10,7 +12,7 @@ use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::{ColumnId, Fragment, Index, Oid, Table};
 use flotilla_types::{Change, Key, SafetyRule, Timestamp};
 
-use crate::compare::Comparison;
+use self::compare::Comparison;
 use crate::feed::{self, Feed};
 use crate::record::{Group, Kind, Record, Records};
 use crate::schemas::{Schema, Transition, position_at, rows_span};

@@ -13,7 +13,7 @@ use flotilla_sql_types::error::{Result, SqlError};
 use flotilla_sql_types::schema::{ColumnId, Oid, Table};
 use sha2::{Digest, Sha256};
 
-use crate::collect::{Collector, unique_columns};
+use super::{Collector, unique_columns};
 use crate::encode::TableFormat;
 use crate::feed;
 use crate::record::{Group, Kind, Record};
