@@ -92,11 +92,16 @@ fn bytes_by_payer<'a>(snapshot: &'a Snapshot, ids: &BTreeSet<Oid>) -> BTreeMap<&
 pub(super) fn grows(before: Option<&Descriptor>, after: Option<&Descriptor>) -> Result<bool> {
     /// The most digits that a storage id and the first value of a sequence can have together.
     const DIGITS_MAX: usize = 32;
+    /// The size of the field that a table gets with its first truncation.
+    const HISTORY_BYTES: usize = 48;
     let Some((before, after)) = before.zip(after) else { return Ok(after.is_some()) };
     let old_storage = before.storage();
     let replaced = after.storage().iter().filter(|storage| !old_storage.contains(storage)).count()
         + usize::from(before.header().epochs.writers_min != after.header().epochs.writers_min);
-    Ok(keys::encode(after)?.len() > keys::encode(before)?.len() + replaced * DIGITS_MAX)
+    let is_truncated =
+        matches!((before, after), (Descriptor::Table(old), Descriptor::Table(new)) if old.history != new.history);
+    let allowance = replaced * DIGITS_MAX + usize::from(is_truncated) * HISTORY_BYTES;
+    Ok(keys::encode(after)?.len() > keys::encode(before)?.len() + allowance)
 }
 
 #[cfg(test)]

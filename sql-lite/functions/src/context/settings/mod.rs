@@ -450,7 +450,9 @@ mod tests {
     #[test]
     fn defaults_of_the_table_and_of_the_fields_agree() {
         let mut settings = Settings::default();
-        for setting in Definition::all().iter().filter(|setting| !matches!(setting.kind, Kind::Fixed)) {
+        // As in PostgreSQL, this read-only number is shown in octal.
+        let settable = Definition::all().iter().filter(|setting| setting.name != "data_directory_mode");
+        for setting in settable.filter(|setting| !matches!(setting.kind, Kind::Fixed)) {
             assert_eq!(setting.apply(&mut settings, setting.default).unwrap(), setting.default, "{}", setting.name);
         }
         assert_eq!(settings.modes.take(), Some(TransactionModes::default()));
