@@ -28,6 +28,9 @@ pub(super) struct Maintainer<'a> {
     pub(super) unmergeable_to: Timestamp,
     /// The end of the last damage that was reported. Initially the start of the job, before which a gap is expected.
     pub(super) reported_to: Timestamp,
+    /// Whether the previous step has met damage. Files also seem to be missing while a directory is not mounted, so
+    /// only a second step in a row reports it.
+    pub(super) is_checking: bool,
 }
 
 impl Maintainer<'_> {
@@ -36,11 +39,13 @@ impl Maintainer<'_> {
         let (env, collection, job) = (self.env, self.collection, self.context.job().id);
         let (count, interval) = (env.config.merged_segments, env.reload_settings().await?.backup_segment_interval);
         let slot = slots::get(&env.router, &schedule::slot_name(job), env.deadline()).await?;
-        let log = collection.log().await?;
+        let (was_checking, log) = (std::mem::take(&mut self.is_checking), collection.log().await?);
         let Some(ids) = log.mergeable(count, self.unmergeable_to) else {
             let confirmed = slot.map_or(Timestamp::ZERO, |slot| slot.confirmed);
             let reach = log.reach(self.needed_from().await?);
-            if reach < confirmed {
+            if reach < confirmed && !was_checking {
+                return self.check_again().await;
+            } else if reach < confirmed {
                 self.report(confirmed, &format!("the segment after {} is missing", format_time(reach))).await?;
             }
             collection.delete_merged(env.now(), env.config.segment_lifetime).await?;
@@ -51,6 +56,7 @@ impl Maintainer<'_> {
         };
         let id = SegmentId { start: ids[0].start, end: ids[count - 1].end, level: ids[0].level + 1 };
         match (Merger { env, collection, id, bytes: MERGE_BYTES * workers.count() }).run(ids).await {
+            Err(SystemError::DamagedFile(_)) if !was_checking => return self.check_again().await,
             Err(error @ SystemError::DamagedFile(_)) => {
                 if id.end.timestamp() > self.needed_from().await? {
                     self.report(id.end.timestamp(), &error.to_string()).await?;
@@ -59,6 +65,12 @@ impl Maintainer<'_> {
             }
             result => result?,
         }
+        Ok(Duration::ZERO)
+    }
+
+    async fn check_again(&mut self) -> Result<Duration> {
+        self.collection.check_mounted().await?;
+        self.is_checking = true;
         Ok(Duration::ZERO)
     }
 

@@ -301,7 +301,8 @@ impl LogWriter<'_> {
     async fn merge(&self, collection: &Collection, job_start: BackupId) {
         let Self { env, context, ref schedule, .. } = *self;
         let (unmergeable_to, reported_to) = (Timestamp::ZERO, job_start.timestamp());
-        let mut maintainer = Maintainer { env, context, collection, schedule, unmergeable_to, reported_to };
+        let mut maintainer =
+            Maintainer { env, context, collection, schedule, unmergeable_to, reported_to, is_checking: false };
         metrics::counter!("flotilla_backup_log_damage_total").increment(0);
         loop {
             let result = maintainer.step().await;
