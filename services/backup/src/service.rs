@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{FallibleStream, KvError, Router};
 use flotilla_system::events::EventLog;
-use flotilla_system::jobs::{Job, JobId, JobRunner, JobState, Jobs, NewJob};
+use flotilla_system::jobs::{Job, JobId, JobRunner, Jobs, NewJob};
 use flotilla_system::repair::REPAIR_SERVICES;
 use flotilla_system::{SystemError, records, slots};
 use flotilla_types::{ClusterId, ClusterVersion, KeySpan, Limits, RequestId, Timestamp, keys};
@@ -19,6 +19,7 @@ use crate::create::BackupJob;
 use crate::environment::Environment;
 use crate::payload::{
     BACKUP, BackupMode, DEMOTE, LOG, RESTORE, RestoreWork, VERIFY, VerifyScope, VerifyWork, find_job, new_job,
+    resume_in,
 };
 use crate::repair::RepairJob;
 use crate::restore::{DemotionJob, RestoreJob};
@@ -242,6 +243,7 @@ impl Backups {
     /// # Errors
     /// Returns `Rejected` if there is no continuous backup, or a restore is running.
     pub async fn demote(&self, deadline: Duration) -> Result<Job> {
+        self.env.router.require_version(ClusterVersion::V0_2)?;
         if standby::read(&self.env.router, deadline).await?.is_some_and(|it| it.state != StandbyState::Promoted) {
             return Err(SystemError::Rejected("this cluster is a standby: demote its primary".to_owned()));
         }
@@ -256,7 +258,9 @@ impl Backups {
                 .into_iter()
                 .find(|it| [DEMOTE, RESTORE].contains(&&*it.kind))
             {
-                Some(job) if job.kind == DEMOTE && job.state != JobState::Cancelling => return Ok(job),
+                Some(job) if job.kind == DEMOTE && !job.is_undoing() => {
+                    return resume_in(&txn, &self.jobs, job.id).await.map(|_| job);
+                }
                 Some(job) => format!("job {} has ranges offline: wait until it has ended", job.id),
                 None if is_continuous => return self.jobs.create_in(&txn, job.clone()).await,
                 None => "no standby can follow this cluster: it has no continuous schedule with a finished backup"

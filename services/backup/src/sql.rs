@@ -3,6 +3,7 @@
 //! Restored objects get new ids, or in a standby ids that the cluster has never used. Their rows are therefore loaded
 //! into keys that nothing refers to, and become visible together when their descriptors are published.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -64,6 +65,8 @@ pub struct SqlSource {
     /// The time as of which a database or tables are restored, if the backup is this cluster's own. A role that was
     /// created later is not the role of the same name in `catalog`.
     pub own_as_of: Option<Timestamp>,
+    /// For a database of another cluster, the origins of that cluster's roles. They tell which stored settings apply.
+    pub role_origins: BTreeMap<String, Timestamp>,
     /// See [`RestoreOptions::without_localities`](crate::RestoreOptions::without_localities).
     pub without_localities: bool,
 }

@@ -11,7 +11,7 @@ use flotilla_system::records::{self, Transaction};
 use flotilla_types::{Key, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::collection::format_time;
+use crate::collection::{Collection, format_time};
 use crate::environment::Environment;
 use crate::payload::{DEMOTE, Payload, RestoreWork, resume_in};
 use crate::{BackupId, Result, access};
@@ -55,6 +55,8 @@ pub struct Standby {
     pub(crate) target: Timestamp,
     /// The time to which it is to be promoted.
     pub promotion: Option<Timestamp>,
+    /// Whether that promotion may lose writes. Otherwise it is withdrawn if the primary accepts writes again.
+    pub(crate) is_forced: bool,
 }
 
 impl Standby {
@@ -151,7 +153,7 @@ pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOpti
             )));
         }
         if standby.state == StandbyState::Following {
-            standby.promotion = Some(at.max(standby.target));
+            (standby.promotion, standby.is_forced) = (Some(at.max(standby.target)), options.force);
         }
         Ok(())
     };
@@ -174,10 +176,7 @@ async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options:
     if let Some(resumed) = log.resumption(reach).filter(|_| options.as_of.is_none()) {
         return Err(collection.gap(reach, resumed));
     }
-    let is_demoted = match log.cover(reach.prev(), reach).and_then(|mut ids| ids.pop()) {
-        Some(last) if !options.force => collection.segment(last).await?.is_demoted,
-        _ => false,
-    };
+    let is_demoted = !options.force && has_all_writes(&collection, reach).await?;
     match options.as_of {
         None if is_demoted => Ok(reach),
         _ if !options.force => rejected(format!(
@@ -197,10 +196,22 @@ async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options:
     }
 }
 
+/// Returns whether the newest segment says that the primary has accepted no write after `at`.
+pub(crate) async fn has_all_writes(collection: &Collection, at: Timestamp) -> Result<bool> {
+    let log = collection.log().await?;
+    let reach = log.reach(at);
+    match log.cover(reach.prev(), reach).and_then(|mut ids| ids.pop()) {
+        Some(last) if log.resumption(reach).is_none() => {
+            Ok(collection.segment(last).await?.demoted_at.is_some_and(|demoted| demoted.timestamp() <= at))
+        }
+        _ => Ok(false),
+    }
+}
+
 /// Returns the time after which the cluster has no writes, if it is demoted.
 pub(crate) async fn demoted_at(env: &Environment, jobs: &Jobs) -> Result<Option<BackupId>> {
     let jobs = jobs.unfinished(env.deadline()).await?;
-    let Some(job) = jobs.iter().find(|job| job.kind == DEMOTE && job.state != JobState::Cancelling) else {
+    let Some(job) = jobs.iter().find(|job| job.kind == DEMOTE && !job.is_undoing()) else {
         return Ok(None);
     };
     Ok(job.checkpoint::<Demotion>()?.map(|demotion| demotion.at))

@@ -337,6 +337,7 @@ async fn put_descriptors(
         if !target::remove_missing_roles(&mut descriptor, &roles, source.own_as_of, &mut notes) {
             continue;
         }
+        target::match_role_by_name(&mut descriptor, &source.role_origins, &roles);
         // The rows were loaded before this transaction began.
         catalog.note_load(descriptor.header().id, Timestamp::ZERO);
         catalog.put(descriptor);

@@ -194,7 +194,7 @@ fn unknown_table(backup: &Snapshot, name: &FullName) -> SqlError {
     )
 }
 
-/// Returns a note for each foreign key of another table, and each view, that refers to one of `tables`.
+/// Returns a note for each foreign key of another table, view and publication that refers to one of `tables`.
 fn describe_dependents(backup: &Snapshot, tables: &BTreeSet<Oid>) -> Vec<String> {
     let keys = tables
         .iter()
@@ -203,13 +203,16 @@ fn describe_dependents(backup: &Snapshot, tables: &BTreeSet<Oid>) -> Vec<String>
         .map(|(child, key)| {
             format!("foreign key {} of table {}", quote_identifier(&key.name), backup.qualified_name(child.header.id))
         });
-    let views = backup.descriptors().filter_map(|descriptor| match descriptor {
+    let others = backup.descriptors().filter_map(|descriptor| match descriptor {
         Descriptor::View(view) if view.sources.iter().any(|source| tables.contains(&source.relation)) => {
             Some(format!("view {}", backup.qualified_name(view.header.id)))
         }
+        Descriptor::Publication(it) if it.members.iter().flatten().any(|(member, _)| tables.contains(member)) => {
+            Some(format!("an entry of publication {}", quote_identifier(&it.header.name)))
+        }
         _ => None,
     });
-    keys.chain(views).map(|dependent| format!("{dependent} referred to the table, and was not restored")).collect()
+    keys.chain(others).map(|dependent| format!("{dependent} referred to the table, and was not restored")).collect()
 }
 
 /// Removes the parts of tables that cannot be restored, and writes a note for each.

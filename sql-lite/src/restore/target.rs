@@ -2,11 +2,13 @@
 //!
 //! The commit of the schema change detects a concurrent change to any of these, and the restore then tries again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_sql_types::error::{Result, SqlError, error};
-use flotilla_sql_types::schema::{ColumnId, Descriptor, Oid, Snapshot, Table, is_pseudo_role, quote_identifier};
+use flotilla_sql_types::schema::{
+    ColumnId, DefaultsKind, Descriptor, Oid, Snapshot, Table, is_pseudo_role, quote_identifier,
+};
 use flotilla_system::auth::{self, ADMIN};
 use flotilla_types::Timestamp;
 
@@ -118,6 +120,21 @@ impl<'a> Renamer<'a> {
         let (old, new) = (quote_identifier(&old), quote_identifier(name));
         self.notes.push(format!("{kind} {old} was restored as {new} because its name is in use"));
         Ok(())
+    }
+}
+
+/// Gives the stored settings of one of `backup_origins`, the roles of another cluster, to the role of that name here.
+pub(super) fn match_role_by_name(
+    descriptor: &mut Descriptor,
+    backup_origins: &BTreeMap<String, Timestamp>,
+    roles: &auth::Catalog,
+) {
+    if let Descriptor::Defaults(defaults) = descriptor
+        && let Some(origin) = backup_origins.get(&defaults.header.owner)
+        && defaults.kind == DefaultsKind::RoleSettings(*origin)
+        && let Some(role) = roles.roles().get(&defaults.header.owner)
+    {
+        Arc::make_mut(defaults).kind = DefaultsKind::RoleSettings(role.origin);
     }
 }
 

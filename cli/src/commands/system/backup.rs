@@ -108,12 +108,25 @@ pub(crate) async fn standby(
                 print_stderr("the old primary does not know of this: keep all clients away from it");
             }
             let (job, at) = (client.job(standby.job_id).await?, standby.promotion.map(Into::into));
-            let outcome = report_job(client, &job, at, false, output).await?;
+            let outcome = tokio::select! {
+                outcome = report_job(client, &job, at, false, output) => outcome?,
+                () = withdrawal(client) => {
+                    print_stderr("the promotion is withdrawn, because the primary has accepted writes again");
+                    Outcome::of(false)
+                }
+            };
             if outcome == Outcome::Done {
                 print_stderr("back this cluster up to a new URL: see `flotilla backup schedule set`");
             }
             Ok(outcome)
         }
+    }
+}
+
+/// Returns when the standby no longer has a time for its promotion.
+async fn withdrawal(client: &Client) {
+    while !client.standby().await.is_ok_and(|standby| standby.is_some_and(|it| it.promotion.is_none())) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 

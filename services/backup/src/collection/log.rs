@@ -83,8 +83,8 @@ pub(crate) struct Segment {
     pub(crate) id: SegmentId,
     pub(crate) collection: String,
     pub(crate) cluster_version: u32,
-    /// Whether the cluster was demoted at the end of the segment, so that it has no later changes.
-    pub(crate) is_demoted: bool,
+    /// If the cluster was demoted at the end of the segment, the time after which it has no changes.
+    pub(crate) demoted_at: Option<BackupId>,
     /// The files of [`Layer::Changes`](super::Layer::Changes). Their keys may overlap.
     pub(crate) changes: Vec<DataFile>,
     /// The files of [`Layer::EtcdLogs`](super::Layer::EtcdLogs).

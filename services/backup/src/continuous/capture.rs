@@ -34,7 +34,7 @@ pub(super) struct Part {
     pub(super) etcd_logs: Vec<DataFile>,
     /// The keys that are resolved, but whose changes must still be exported.
     pub(super) missed: SpanSet,
-    pub(super) is_demoted: bool,
+    pub(super) demoted_at: Option<BackupId>,
 }
 
 impl Part {
@@ -104,10 +104,10 @@ impl<'a> Capturer<'a> {
         tasks::read_etcd_logs(env, id.end.timestamp(), &mut tails).await?;
         let (etcd_logs, probe) =
             (tails.finish().await?, collection.write_log_probe(id, env.router.request_id()?).await?);
-        let is_demoted = standby::demoted_at(env, self.context.jobs()).await?.is_some_and(|at| at <= id.end);
+        let demoted_at = standby::demoted_at(env, self.context.jobs()).await?.filter(|at| *at <= id.end);
         self.work = Work::Capture(Capture { segment: id, probe, linger: interval + LINGER });
         self.remaining = self.assignment.clone();
-        Ok(Part { id, changes: Vec::new(), etcd_logs, missed: SpanSet::default(), is_demoted })
+        Ok(Part { id, changes: Vec::new(), etcd_logs, missed: SpanSet::default(), demoted_at })
     }
 
     async fn assign(&self, spans: Vec<KeySpan>) -> BTreeMap<NodeId, Spans> {

@@ -262,7 +262,7 @@ impl LogWriter<'_> {
             id,
             collection: collection_id.to_owned(),
             cluster_version: env.cluster_version().await?,
-            is_demoted: part.is_demoted,
+            demoted_at: part.demoted_at,
             changes: part.changes.clone(),
             etcd_logs: part.etcd_logs.clone(),
         };

@@ -18,7 +18,7 @@ use futures::TryStreamExt;
 
 use super::checkpoint::{Checkpoint, Stage, Step};
 use super::stages::{Restore, partitions_of, wait_for_clock};
-use crate::collection::{Collection, format_time};
+use crate::collection::{Collection, DataFile, format_time};
 use crate::environment::Environment;
 use crate::payload::RestoreWork;
 use crate::tasks::{Dispatcher, Work};
@@ -91,11 +91,26 @@ impl Follower<'_> {
                 self.check_promotion(collection, &checkpoint, next).await?;
                 *next_check = env.mono() + CHECK_INTERVAL;
             }
-            self.begin_up_to_damage(collection, &standby, checkpoint, next).await?;
+            if next.is_last && !standby.is_forced && !standby::has_all_writes(collection, next.at).await? {
+                self.withdraw_promotion(&standby).await?;
+            } else {
+                self.begin_up_to_damage(collection, &standby, checkpoint, next).await?;
+            }
         } else {
             env.router.clock().sleep(POLL_INTERVAL).await;
         }
         Ok(None)
+    }
+
+    /// Lets the standby follow again, unless its promotion was requested anew since `seen`.
+    async fn withdraw_promotion(&self, seen: &Standby) -> Result<()> {
+        tracing::warn!("withdrawing the promotion, because the primary has accepted writes again");
+        let withdraw = move |standby: &mut Standby| {
+            standby.promotion.take_if(|at| Some(*at) == seen.promotion && !standby.is_forced);
+            Ok(())
+        };
+        let store = |txn| async move { standby::update_in(&txn, withdraw).await.map(|_| JobUpdate::default()) };
+        self.context.transact(store).await
     }
 
     /// Fails if a promotion at the end of `step` could not read its files.
@@ -105,8 +120,12 @@ impl Follower<'_> {
         let (view, checkpoint) =
             (last.view(env, collection).await?, Checkpoint { step: Some(last), ..checkpoint.clone() });
         let files = Restore::prepare(env, context, view, work, Some(checkpoint)).await?.into_files();
-        let _worker = env.workers.take(context, 1).await?;
-        for file in &files {
+        self.check_files(collection, &files).await
+    }
+
+    async fn check_files(&self, collection: &Collection, files: &[DataFile]) -> Result<()> {
+        let _worker = self.env.workers.take(self.context, 1).await?;
+        for file in files {
             collection.versions(file).await?;
         }
         Ok(())
@@ -160,6 +179,11 @@ impl Follower<'_> {
             let reports =
                 Dispatcher { env, job, collection, work: &Work::Verify, files: &view.files }.run(remaining.clone());
             reports.try_for_each(|_| std::future::ready(Ok(()))).await?;
+            // Only a promotion reads the tails of the etcd logs, but it cannot go back to before this step.
+            let last = collection.cover(step.after.unwrap_or(step.at), step.at).await?.pop();
+            if let Some(last) = last {
+                self.check_files(collection, &collection.segment(last).await?.etcd_logs).await?;
+            }
         }
         let status = format!(
             "{} {}",

@@ -86,7 +86,10 @@ async fn read_sql(env: &Environment, view: &mut BackupView, work: &RestoreWork) 
     };
     let own_as_of = (work.target != RestoreTarget::Cluster && view.cluster == env.cluster).then_some(view.at);
     let (catalog, without_localities) = (view.rows(layout.descriptors).await?, work.without_localities);
-    Ok(Some(SqlSource { catalog, scope, own_as_of, without_localities }))
+    let is_foreign_database = matches!(scope, SqlScope::Database { .. }) && own_as_of.is_none();
+    let roles = if is_foreign_database { view.value(auth::catalog_key()).await? } else { None };
+    let role_origins = roles.as_deref().map(auth::origins).transpose()?.unwrap_or_default();
+    Ok(Some(SqlSource { catalog, scope, own_as_of, role_origins, without_localities }))
 }
 
 pub(super) fn partitions_of(env: &Environment, view: &BackupView, concurrency: usize) -> Vec<KeySpan> {

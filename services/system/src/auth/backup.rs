@@ -1,6 +1,6 @@
 //! The users and roles in a backup.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use flotilla_types::Timestamp;
@@ -19,6 +19,15 @@ use crate::records::{self, Transaction};
 /// Fails if the record is corrupt.
 pub fn export(value: &[u8]) -> Result<Bytes, SystemError> {
     records::encode(&records::decode_value::<Record>(&catalog_key(), value)?.roles)
+}
+
+/// Returns the origin of each role of an [`export`].
+///
+/// # Errors
+/// Fails if the record is corrupt.
+pub fn origins(exported: &[u8]) -> Result<BTreeMap<String, Timestamp>, SystemError> {
+    let roles: Roles = records::decode_value(&catalog_key(), exported)?;
+    Ok(roles.into_iter().map(|(name, role)| (name, role.origin)).collect())
 }
 
 /// Adds the users and roles of an [`export`], as part of `txn`. Those that exist stay as they are, so that the operator

@@ -34,7 +34,7 @@ use std::time::Duration;
 use flotilla_kv::Router;
 use flotilla_types::{Key, RequestId, keys};
 
-pub use self::backup::{export, import_in};
+pub use self::backup::{export, import_in, origins};
 pub use self::catalog::Catalog;
 pub use flotilla_security::name::NAME_BYTES_MAX;
 

@@ -248,6 +248,12 @@ impl Job {
         self.paused_from.is_some()
     }
 
+    /// Returns whether the job has begun to undo its work, also if failures have paused that.
+    #[must_use]
+    pub fn is_undoing(&self) -> bool {
+        self.paused_from.unwrap_or(self.state) == JobState::Cancelling
+    }
+
     /// Records that the owner of the expired lease has failed. Pauses the job if that makes `failures_max` failures
     /// since the last checkpoint. Progress suggests that the job is not the cause, so three times as many are allowed
     /// in all.

@@ -114,6 +114,70 @@ fn cancelled_demotion_lets_the_primary_write_again() {
 }
 
 #[test]
+fn stalled_promotion_is_withdrawn_if_the_primary_has_written_again() {
+    for is_demoted_again in [false, true] {
+        with_stack(move || {
+            let mut sim = primary(None);
+            sim.sql("CREATE TABLE t AS SELECT 1");
+            let pair = &mut Pair::following(sim, None, Duration::ZERO);
+            let job = pair.primary.demote();
+            pair.catch_up();
+            let is_in_full_backup = |path: &str| is_data(path) && !path.starts_with("changes/");
+            pair.primary.storage.inject(move |operation, path| {
+                (operation == Operation::Get && is_in_full_backup(path)).then_some(Fault::LoseRequest)
+            });
+            pair.standby.request_promotion(PLANNED).unwrap();
+            pair.wait_until(|pair| pair.status().contains("retrying"));
+            pair.primary.control(job, Control::Cancel).unwrap();
+            pair.primary.finish(job);
+            pair.primary.sql("INSERT INTO t VALUES (2)");
+            if is_demoted_again {
+                pair.primary.demote();
+            }
+            pair.primary.storage.heal();
+            pair.catch_up();
+            assert_eq!(pair.standby.standby().unwrap().promotion, None);
+            pair.primary.demote();
+            pair.standby.promote(PLANNED);
+            assert_eq!(pair.standby.sql("TABLE t"), ["1", "2"]);
+        });
+    }
+}
+
+#[test]
+fn standby_stops_before_a_damaged_tail_of_an_etcd_log() {
+    let mut sim = primary(None);
+    sim.etcd_fill();
+    let pair = &mut Pair::following(sim, None, HOUR);
+    pair.primary.close_etcd_endpoints();
+    pair.primary.advance(10 * SECOND);
+    pair.primary.await_log();
+    // In an idle cluster, the tails are the only new data files.
+    let known = pair.primary.paths("");
+    pair.primary.advance(10 * SECOND);
+    let log = pair.primary.log_job().id;
+    pair.primary.control(log, Control::Pause).unwrap();
+    pair.advance(5 * SECOND);
+    let mut files = pair.primary.storage.files();
+    files.iter_mut().filter(|(path, _)| is_data(path) && !known.contains(path)).for_each(|(_, it)| it.truncate(9));
+    pair.primary.storage.set_files(files);
+    pair.standby.request_promotion(PromoteOptions { latest: true, ..FORCE }).unwrap();
+    pair.standby.await_standby_status("use --as-of");
+    let as_of = pair.standby.standby().map(|standby| standby.applied);
+    pair.standby.promote(PromoteOptions { as_of, ..FORCE });
+}
+
+#[test]
+fn repeated_demotion_resumes_its_paused_job() {
+    let sim = &mut primary(None);
+    sim.start_log();
+    let job = sim.demote();
+    sim.control(job, Control::Pause).unwrap();
+    sim.demote();
+    sim.wait_until(|sim| sim.job(job).state == JobState::Running);
+}
+
+#[test]
 fn demotion_waits_for_the_files_of_a_new_log_job() {
     let sim = &mut primary(None);
     sim.start_log();

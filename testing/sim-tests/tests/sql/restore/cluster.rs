@@ -157,6 +157,28 @@ fn a_database_is_restored_next_to_its_original_and_in_its_place() {
 }
 
 #[test]
+fn a_database_of_another_cluster_keeps_the_settings_of_roles_with_the_same_names() {
+    with_stack(|| {
+        let mut source = RestoreCluster::new();
+        for statement in [
+            "CREATE DATABASE shop",
+            "CREATE ROLE app; CREATE ROLE replaced",
+            "ALTER ROLE app IN DATABASE shop SET search_path = tenant",
+            "ALTER ROLE replaced IN DATABASE shop SET search_path = old",
+            "DROP ROLE replaced",
+            "CREATE ROLE replaced",
+        ] {
+            source.run(statement);
+        }
+        source.full_backup();
+        let mut target = source.another();
+        target.run("CREATE ROLE app; CREATE ROLE replaced");
+        assert_eq!(target.restore(database("shop", None), None), NO_NOTES);
+        assert_eq!(target.run("SELECT setconfig FROM pg_db_role_setting"), ["{search_path=tenant}"]);
+    });
+}
+
+#[test]
 fn tables_that_are_restored_together_keep_the_foreign_keys_between_them() {
     let tables = |names: &[(&str, &str)]| {
         let table =

@@ -46,6 +46,7 @@ impl Restore {
             catalog: sim.scan(catalog.layout().descriptors),
             scope: SqlScope::Tables(table.into_iter().collect()),
             own_as_of: None,
+            role_origins: Default::default(),
             without_localities: false,
         };
         sim.sql.call(1, async move {
