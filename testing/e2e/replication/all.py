@@ -11,7 +11,7 @@ import sites
 from cluster import run_script
 from sql_cluster import say
 
-PARTS = [moving.round_trip, moving.interference, moving.abort, moving.gitea]
+PARTS = [moving.round_trip, moving.interference, moving.late_surprises, moving.abort, moving.gitea]
 PARTS += [publishing.subscriber, publishing.recvlogical, publishing.debezium]
 
 

@@ -264,6 +264,55 @@ def interference(sites, _):
     sites.workspace.run(*migrate("abort"))
 
 
+def late_surprises(sites, _):
+    """The source does things after the copy that its stream does not show, or that Flotilla's checks would reject."""
+    source = sites.postgres("surprises", create=True)
+    target, migrate = sites.flotilla("surprises"), lambda *words: sites.migrate("surprises", *words)
+    source.query(
+        "CREATE DOMAIN mail AS text; CREATE SEQUENCE s; CREATE TABLE a (id int PRIMARY KEY, m mail, f float8)",
+        "CREATE TABLE b (LIKE a INCLUDING ALL); INSERT INTO a VALUES (1, 'legacy', 0)",
+        "ALTER TABLE a ADD n int DEFAULT 5",
+        "ALTER DOMAIN mail ADD CONSTRAINT has_at CHECK (VALUE LIKE '%@%') NOT VALID",
+        "CREATE ROLE limited; ALTER DATABASE surprises SET role = limited; ALTER DATABASE surprises OWNER TO limited",
+    )
+    query = lambda sql: source.query("SET ROLE NONE", sql)
+    kill_after(sites, migrate(), FOLLOWING)
+    kill_after(sites, migrate("--database=rehearsal"), FOLLOWING)
+
+    swap = "ALTER TABLE a RENAME TO c; ALTER TABLE b RENAME TO a; ALTER TABLE c RENAME TO b"
+    query(f"UPDATE a SET f = 2::float8 ^ -24; {swap}")
+    expect_failure(sites, migrate(), "the schema of the source has changed")
+    query(f"{swap}; SELECT lo_create(77)")
+    expect_failure(sites, migrate("finish"), "large objects")
+    query("SELECT lo_unlink(77); ALTER TABLE a ALTER n TYPE int USING n * 100")
+    expect_failure(sites, migrate("finish", "--skip-checksums"), "checksum", "differs")
+    query("UPDATE a SET n = n")
+
+    with paused_at(sites, migrate("finish", "--timeout=3s"), "comparing checksums") as program:
+        query("SET statement_timeout = '60s'; INSERT INTO b VALUES (nextval('s'))")
+    require(program.process.returncode != 0, f"a switch has succeeded without its locks: {program.tail()}")
+
+    def draw_until_ended():
+        with source.connect() as session, contextlib.suppress(psycopg.OperationalError):
+            session.execute("SET ROLE NONE")
+            while True:
+                drawn.extend(session.execute("SELECT nextval('s')").fetchone())
+
+    drawn = []
+    drawing = in_background(draw_until_ended)
+    sites.cluster.wait("a value", lambda: drawn)
+    sites.workspace.run(*migrate("finish"))
+    drawing.result(60)
+    require(target.value("SELECT nextval('s')") > max(drawn), "a sequence has repeated a value")
+    require(target.value("SELECT NOT convalidated FROM pg_constraint WHERE conname = 'has_at'"), "a check is missing")
+
+    expect_failure(sites, migrate("finish", "--database=rehearsal"), "has been migrated already")
+    sites.workspace.run(*migrate("abort", "--database=rehearsal"))
+    with contextlib.suppress(psycopg.errors.ReadOnlySqlTransaction):
+        query("SET TRANSACTION READ WRITE; SET session_replication_role = replica; DELETE FROM b")
+        require(False, "PostgreSQL has taken a write after the switch")
+
+
 def abort(sites, _):
     source = sites.postgres("given_up", create=True)
     source.query("CREATE TABLE t AS SELECT 1 AS id; ALTER TABLE t ADD PRIMARY KEY (id)")

@@ -219,7 +219,8 @@ mod tests {
             is_identity: false,
         };
         let columns = vec![column("id", has_key), column("body", false)];
-        Table { id: 1, name: "t".to_owned(), columns, generated: Vec::new(), estimated_rows: 0, problem: None }
+        let (name, generated) = ("t".to_owned(), Vec::new());
+        Table { id: 1, name, columns, generated, has_generated_key: false, estimated_rows: 0, problem: None }
     }
 
     fn row(texts: [&'static str; 2]) -> Row {

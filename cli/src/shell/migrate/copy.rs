@@ -1,9 +1,12 @@
 //! The start of a migration: its checks, the schema, and the initial copy.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use futures::future::try_join;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 
@@ -12,6 +15,7 @@ use super::source::{Table, USER_RELATIONS};
 use super::state::{Phase, Record};
 use super::{Migration, report, schema};
 use crate::progress;
+use crate::shell::check::dump::Statement;
 use crate::shell::check::{self, missing_role};
 use crate::shell::connection::{Event, Request};
 
@@ -23,6 +27,20 @@ const MAINTENANCE_DATABASE: &str = "postgres";
 const STATEMENTS_PER_TRANSACTION: usize = 200;
 /// The size of the messages with the data of `COPY`, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
+
+/// Returns the phase in which a statement of the dump's section `post-data` runs.
+fn due_phase(statement: &Statement) -> Phase {
+    let has = |first, second| statement.starts_with(&["ALTER"]) && statement.has_phrase(first, second);
+    if has("PRIMARY", "KEY") {
+        // Adding it later would rewrite the table.
+        Phase::Copying
+    } else if (has("NOT", "VALID") && !has("FOREIGN", "KEY")) || statement.sql.starts_with("COMMENT ON CONSTRAINT") {
+        // Applying a change can write old values again, which may violate such a check.
+        Phase::Switched
+    } else {
+        Phase::Indexing
+    }
+}
 
 impl Migration {
     /// Checks both databases, and creates the record. Changes nothing on the source.
@@ -41,9 +59,7 @@ impl Migration {
             self.source.statements(&["--section=pre-data"]).await?.into_iter().map(|it| (Phase::Copying, it.sql)),
         );
         for statement in self.source.statements(&["--section=post-data"]).await? {
-            // Adding a primary key later would rewrite the table.
-            let is_early = statement.starts_with(&["ALTER"]) && statement.has_phrase("PRIMARY", "KEY");
-            schema.push((if is_early { Phase::Copying } else { Phase::Indexing }, statement.sql));
+            schema.push((due_phase(&statement), statement.sql));
         }
         let (database, columns) = (&self.target.database, schema::columns(&self.source).await?);
         persist(async || {
@@ -78,36 +94,25 @@ impl Migration {
 
     /// Fails with a list of all reasons why the source could not be replicated.
     async fn check_source(&self) -> Result<()> {
+        self.source.server.require_writable().await?;
         let mut session = self.source.server.connect().await?;
-        if !session.value("SELECT to_regnamespace('flotilla_migration')").await?.is_empty() {
-            return Err(Failure::new("this PostgreSQL database has been migrated already, and rejects writes"));
-        }
         let tables = Table::read_all(&mut session).await?;
         let mut problems: Vec<_> =
             tables.iter().filter_map(|table| Some(format!("table {} {}", table.name, table.problem?))).collect();
         let conditions = [
             (&*format!("current_setting('server_version_num')::int < {VERSION_MIN}"), "PostgreSQL is older than 14"),
             ("current_setting('wal_level') <> 'logical'", "wal_level is not logical: set it, and restart PostgreSQL"),
-            (
-                "EXISTS (SELECT FROM pg_subscription, pg_database d \
-                 WHERE subenabled AND subdbid = d.oid AND datname = current_database())",
-                "the switch could not stop the writes of a subscription: disable it",
-            ),
             ("pg_is_in_recovery()", "the server is a standby: name its primary"),
             (
                 "(SELECT count(*) FROM pg_replication_slots) >= current_setting('max_replication_slots')::int",
                 "no replication slot is free: raise max_replication_slots",
             ),
             (
-                "EXISTS (SELECT FROM pg_largeobject_metadata)",
-                "large objects are not replicated: move them to bytea columns",
-            ),
-            (
                 "NOT (SELECT pg_has_role(datdba, 'USAGE') FROM pg_database WHERE datname = current_database())",
                 "the database belongs to another role: connect as its owner, or as a superuser",
             ),
         ];
-        for (condition, problem) in conditions {
+        for (condition, problem) in conditions.into_iter().chain(schema::OBSTACLES) {
             if session.value(&format!("SELECT {condition}")).await? == "t" {
                 problems.push(problem.to_owned());
             }
@@ -123,14 +128,14 @@ impl Migration {
     pub(super) async fn copy(&self, record: &mut Record) -> Result<()> {
         self.run_statements(record, STATEMENTS_PER_TRANSACTION).await?;
         let (name, schema) = (&record.name, self.original_schema().await?);
+        let truncated = RefCell::new(BTreeSet::new());
         let result = persist(async || {
             record.reload(&mut self.target.connect().await?).await?;
             self.remove_from_source(name).await?;
             // A table that has lost its identity since the checks must not be published.
-            schema.check(&self.source, None).await?;
-            let mut session = self.source.server.connect().await?;
-            let tables = Table::read_all(&mut session).await?;
-            session.query(&Table::publish(name, &tables)).await?;
+            let mut tables = schema.tables(&self.source).await?;
+            tables.sort_by_key(|table| !truncated.borrow().contains(&table.id));
+            self.source.server.connect().await?.query(&Table::publish(name, &tables)).await?;
             report("creating a replication slot, which waits for the open transactions of the source");
             // The snapshot exists for as long as this connection stays idle.
             let mut holder = self.source.connect_for_replication().await?;
@@ -139,10 +144,8 @@ impl Migration {
             let Some([_, lsn, snapshot, _]) = slot.first().map(Vec::as_slice) else {
                 return Err(Failure::new("PostgreSQL has not returned the new slot"));
             };
-            let copy = async {
-                schema.check(&self.source, Some(snapshot)).await?;
-                self.copy_tables(&tables, snapshot, record).await
-            };
+            let copy = self.copy_tables(&tables, snapshot, record, &truncated);
+            let copy = try_join(schema.check(&self.source, Some(snapshot)), copy);
             tokio::select! {
                 biased;
                 Err(failure) = holder.receive() => Err(failure),
@@ -157,7 +160,14 @@ impl Migration {
         record.enter(Phase::Indexing, Some(result?), &self.target).await
     }
 
-    async fn copy_tables(&self, tables: &[Table], snapshot: &str, record: &Record) -> Result<()> {
+    /// Fails with a transient error if a table was truncated before its turn, and adds its id to `truncated`.
+    async fn copy_tables(
+        &self,
+        tables: &[Table],
+        snapshot: &str,
+        record: &Record,
+        truncated: &RefCell<BTreeSet<u32>>,
+    ) -> Result<()> {
         report(&format!("copying {} tables", tables.len()));
         let bar = progress::rows_bar(tables.iter().map(|table| table.estimated_rows).sum());
         let copy = async |table: &Table| {
@@ -166,11 +176,13 @@ impl Migration {
                 let result = self.copy_table(table, snapshot, record, &bar, &mut rows).await;
                 result.inspect_err(|_| bar.dec(rows))
             });
-            let truncated =
-                || Failure::Transient(format!("the table {} was truncated, so the copy starts again", table.name));
+            let restart = || {
+                truncated.borrow_mut().insert(table.id);
+                Failure::Transient(format!("the table {} was truncated, so the copy starts again with it", table.name))
+            };
             let is_intact =
                 is_intact.await.inspect_err(|_| bar.suspend(|| report(&format!("cannot copy {}", table.name))));
-            is_intact?.then_some(()).ok_or_else(truncated)
+            is_intact?.then_some(()).ok_or_else(restart)
         };
         let copied = stream::iter(tables).map(copy).buffer_unordered(self.jobs).try_collect::<()>().await;
         let rows = bar.position();
@@ -239,6 +251,11 @@ impl Migration {
         self.run_statements(record, if is_small { STATEMENTS_PER_TRANSACTION } else { 1 }).await?;
         self.target.run("ANALYZE").await?;
         record.enter(Phase::Following, None, &self.target).await
+    }
+
+    /// Adds the constraints that wait for the switch.
+    pub(super) async fn complete_schema(&self, record: &Record) -> Result<()> {
+        self.run_statements(record, STATEMENTS_PER_TRANSACTION).await
     }
 
     /// Runs the statements of the schema that are due in the record's phase, `count` in each transaction. Creates the

@@ -31,10 +31,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Migration {
     /// Applies changes up to the position `marker`, which [`Self::write_marker`] has returned, or else for ever.
-    /// Returns whether there were any.
-    pub(super) async fn follow(&self, record: &Record, marker: Option<Lsn>) -> Result<bool> {
+    /// Returns whether there were any. `tables` must have the names and the columns of the copy.
+    pub(super) async fn follow(&self, record: &Record, tables: &[Table], marker: Option<Lsn>) -> Result<bool> {
         let (status, changes) = (Status::new(marker.is_some()), Cell::new(0));
-        let result = persist(async || Follower::start(self, record, &changes, &status).await?.run(marker).await).await;
+        let result =
+            persist(async || Follower::start(self, record, tables, &changes, &status).await?.run(marker).await).await;
         status.bar.finish_and_clear();
         result.map(|()| changes.get() > 0)
     }
@@ -74,7 +75,7 @@ struct Follower<'a> {
     target: Session,
     /// The record as of the last commit.
     record: Record,
-    tables: BTreeMap<u32, Table>,
+    tables: BTreeMap<u32, &'a Table>,
     /// The changes that have not been sent, by table, and their number and size in bytes.
     pending: BTreeMap<u32, Changes>,
     pending_size: (usize, usize),
@@ -86,7 +87,13 @@ struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    async fn start(migration: &Migration, record: &Record, changes: &'a Cell<u64>, status: &'a Status) -> Result<Self> {
+    async fn start(
+        migration: &Migration,
+        record: &Record,
+        tables: &'a [Table],
+        changes: &'a Cell<u64>,
+        status: &'a Status,
+    ) -> Result<Self> {
         let mut target = migration.target.connect().await?;
         let record = record.reload(&mut target).await?;
         // The source has checked the foreign keys, and sends the changes of their actions.
@@ -104,7 +111,7 @@ impl<'a> Follower<'a> {
                  hint: start over after `flotilla migrate abort`"
             )));
         }
-        let tables = Table::read_all(&mut source).await?.into_iter().map(|table| (table.id, table)).collect();
+        let tables = tables.iter().map(|table| (table.id, table)).collect();
         let mut stream = migration.source.connect_for_replication().await?;
         let options = format!("proto_version '1', publication_names '{name}', messages 'true'");
         stream.send(Request::Query(&format!("START_REPLICATION SLOT {name} LOGICAL {lsn} ({options})"))).await?;
@@ -215,15 +222,16 @@ impl<'a> Follower<'a> {
         self.pending_size = (0, 0);
         while let Some((id, mut changes)) = self.pending.pop_first() {
             self.begin().await?;
-            let table = &self.tables[&id];
+            let table = self.tables[&id];
+            let name_table = |failure: Failure| failure.with_context(&format!("in a change of {}", table.name));
             if let Some((query, rows)) = changes.delete_copies(table)? {
-                changes.add_deleted_copies(table, &rows, &self.target.query(&query).await?)?;
+                changes.add_deleted_copies(table, &rows, &self.target.query(&query).await.map_err(name_table)?)?;
             }
             for Statement { sql, rows } in changes.into_statements(table)? {
                 self.target.send(Request::Query(&sql)).await?;
                 match self.target.response().await {
                     response if response.counts == [rows] => {}
-                    response => return Err(response.error.unwrap_or_else(|| missing_row(table))),
+                    response => return Err(response.error.map_or_else(|| missing_row(table), name_table)),
                 }
             }
         }

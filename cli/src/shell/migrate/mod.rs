@@ -1,4 +1,5 @@
-//! `flotilla migrate`, which moves a running PostgreSQL database in, and back again (docs/guides/migrate.md).
+//! `flotilla migrate`, which moves a running PostgreSQL database in, and back again
+//! (docs/guides/migrating-from-postgresql.md).
 //!
 //! ```text
 //!  check ─► Copying ─► Indexing ─► Following ─► Switched ─► Returned
@@ -129,23 +130,29 @@ impl Migration {
         if !self.has_record().await? {
             self.begin().await?;
         }
-        let (mut record, lock) = self.take_over().await?;
+        let (record, lock) = self.take_over().await?;
         // From here on, `finish` and `abort` may take over.
         self.source.server.set_fence(None);
         drop(lock);
         if record.phase >= Phase::Switched {
             return Err(Failure::new("the migration is finished: see `flotilla migrate back` and `abort`"));
         }
+        self.copy_and_follow(record).await.inspect_err(warn_of_slot)
+    }
+
+    async fn copy_and_follow(&self, mut record: Record) -> Result<()> {
         if record.phase == Phase::Copying {
-            self.copy(&mut record).await.inspect_err(warn_of_slot)?;
+            self.copy(&mut record).await?;
         }
         if record.phase == Phase::Indexing {
-            self.build_indexes(&mut record).await.inspect_err(warn_of_slot)?;
+            self.build_indexes(&mut record).await?;
         }
+        let schema = self.original_schema().await?;
+        let tables = schema.tables(&self.source).await?;
         report("following the source; run `flotilla migrate finish` to switch");
         tokio::select! {
-            result = self.follow(&record, None) => result.map(drop),
-            result = self.watch_schema() => result.map(|never| match never {}),
+            result = self.follow(&record, &tables, None) => result.map(drop),
+            result = schema.watch(&self.source) => result.map(|never| match never {}),
         }
     }
 

@@ -8,21 +8,32 @@ use tokio::time::{Instant, sleep};
 
 use super::Migration;
 use super::server::{Failure, Result, persist};
-use super::source::{Source, USER_RELATIONS};
+use super::source::{Source, Table, USER_RELATIONS};
+use super::writes::is_about_trigger;
 
 /// Minimum and maximum time between two comparisons. In between, they take a twentieth of the time.
 const INTERVAL_MIN: Duration = Duration::from_secs(5);
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 const PAUSE_FACTOR: u32 = 20;
 
-/// Returns a row for each column of the source: its name, its id, the version of its definition, and its table's file.
-/// These show what a dump does not: a table or a column that has replaced an equal one, or a conversion to the same
-/// type.
+/// Conditions of the source that must not hold at any time of a migration, with their messages.
+pub(super) const OBSTACLES: [(&str, &str); 2] = [
+    (
+        "EXISTS (SELECT FROM pg_subscription, pg_database d \
+         WHERE subenabled AND subdbid = d.oid AND datname = current_database())",
+        "the switch could not stop the writes of a subscription: disable it",
+    ),
+    ("EXISTS (SELECT FROM pg_largeobject_metadata)", "large objects are not replicated: move them to bytea columns"),
+];
+
+/// Returns a row for each column of the source: its name, its id, the transaction that has last changed its definition,
+/// its table's file, and the transaction that has last changed its table's definition. These show what a dump does not:
+/// a table or a column that has replaced an equal one, or a conversion to the same type.
 pub(super) async fn columns(source: &Source) -> Result<Vec<Vec<String>>> {
-    let tables = format!("SELECT c.oid, c.relfilenode FROM {USER_RELATIONS} AND c.relkind = 'r'");
+    let tables = format!("SELECT c.oid, c.relfilenode, c.xmin AS version FROM {USER_RELATIONS} AND c.relkind = 'r'");
     let query = format!(
         "SELECT attrelid::regclass || '.' || quote_ident(attname), attrelid || '.' || attnum, \
-         CASE WHEN NOT atthasmissing THEN a.xmin END, relfilenode \
+         CASE WHEN NOT atthasmissing THEN a.xmin END, relfilenode, t.version \
          FROM ({tables}) t JOIN pg_attribute a ON attrelid = t.oid AND attnum > 0 AND NOT attisdropped"
     );
     source.server.run(&query).await
@@ -36,14 +47,19 @@ pub(super) struct Schema {
 }
 
 impl Schema {
-    /// Fails unless `source` has this schema, now or in the exported `snapshot`.
-    pub(super) async fn check(&self, source: &Source, snapshot: Option<&str>) -> Result<()> {
+    /// Fails unless `source` has this schema, now or in the exported `snapshot`. Returns the ids of the tables whose
+    /// values a conversion may have changed, which only a checksum can tell.
+    pub(super) async fn check(&self, source: &Source, snapshot: Option<&str>) -> Result<BTreeSet<u32>> {
+        let conditions = OBSTACLES.map(|(condition, _)| condition).join(", ");
+        let holds = source.server.run(&format!("SELECT {conditions}")).await?.concat();
+        if let Some((_, (_, problem))) = holds.iter().zip(OBSTACLES).find(|(holds, _)| *holds == "t") {
+            return Err(Failure::new(problem));
+        }
         let snapshot = snapshot.map(|name| format!("--snapshot={name}"));
         // A switch adds a schema and triggers.
         let arguments = ["--schema-only", "--exclude-schema=flotilla_migration"].into_iter().chain(snapshot.as_deref());
         let current = source.statements(&Vec::from_iter(arguments)).await?.into_iter().map(|it| it.sql);
-        let current: BTreeSet<_> =
-            current.filter(|sql| !sql.starts_with("CREATE TRIGGER flotilla_migration ")).collect();
+        let current: BTreeSet<_> = current.filter(|sql| !is_about_trigger(sql)).collect();
         // A new table is followed by its owner and its constraints, which say less.
         let [added, removed] = [("now", &current, &self.statements), ("before", &self.statements, &current)].map(
             |(label, these, others)| {
@@ -58,17 +74,43 @@ impl Schema {
         if !added.is_empty() || !removed.is_empty() {
             return changed(format!("{added}{removed}\nhint: undo the change and run the command again, or"));
         }
-        let is_replaced = |now: &&Vec<String>| {
-            // A truncation gives the table a new file, and a grant gives the column a new version. `VACUUM FULL` does
-            // both if the column was added with a default, so only the checksums cover such a column.
-            self.columns
-                .get(&now[0])
-                .is_some_and(|old| old[1] != now[1] || (!old[2].is_empty() && old[2] != now[2] && old[3] != now[3]))
-        };
-        let columns = columns(source).await?;
-        let replaced = columns.iter().find(is_replaced);
-        replaced
-            .map_or(Ok(()), |column| changed(format!(": the column {} was replaced or rewritten\nhint:", column[0])))
+        let mut doubtful = BTreeSet::new();
+        for now in columns(source).await? {
+            let (Some([_, old_id, old_version, old_file, _]), [name, id, version, file, table_version]) =
+                (self.columns.get(&now[0]).map(Vec::as_slice), &now[..])
+            else {
+                continue;
+            };
+            // A truncation gives the table a new file, and a grant gives the column a new version. A conversion does
+            // both in one transaction, but so does `VACUUM FULL` if the column was added with a default.
+            let may_be_converted = version != old_version && file != old_file;
+            if id != old_id || (may_be_converted && version == table_version && !old_version.is_empty()) {
+                return changed(format!(": the column {name} was replaced or rewritten\nhint:"));
+            }
+            let table = id.split('.').next().and_then(|table| table.parse::<u32>().ok());
+            doubtful.extend(table.filter(|_| may_be_converted));
+        }
+        Ok(doubtful)
+    }
+
+    /// Fails when the schema of `source` has changed.
+    pub(super) async fn watch(&self, source: &Source) -> Result<Infallible> {
+        let mut pause = INTERVAL_MIN;
+        loop {
+            sleep(pause).await;
+            let began = Instant::now();
+            persist(async || self.check(source, None).await).await?;
+            pause = (began.elapsed() * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
+        }
+    }
+
+    /// Returns the tables of `source`, unless they are no longer those of this schema.
+    pub(super) async fn tables(&self, source: &Source) -> Result<Vec<Table>> {
+        persist(async || {
+            let tables = Table::read_all(&mut source.server.connect().await?).await?;
+            self.check(source, None).await.map(|_| tables)
+        })
+        .await
     }
 }
 
@@ -78,15 +120,5 @@ impl Migration {
         let columns = self.target.run("TABLE flotilla_migration.columns").await?;
         let columns = columns.into_iter().map(|row| (row[0].clone(), row)).collect();
         Ok(Schema { statements: statements.into_iter().flatten().collect(), columns })
-    }
-
-    /// Fails when the schema of the source has changed.
-    pub(super) async fn watch_schema(&self) -> Result<Infallible> {
-        let schema = self.original_schema().await?;
-        loop {
-            let began = Instant::now();
-            persist(async || schema.check(&self.source, None).await).await?;
-            sleep((began.elapsed() * PAUSE_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX)).await;
-        }
     }
 }

@@ -15,7 +15,8 @@ use crate::shell::output::Row;
 pub(super) const APPLICATION: &str = "flotilla migrate";
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Makes the text of a value the same on both servers, and exact. No limit of a role or a database may end a step.
-const SETTINGS: [(&str, &str); 15] = [
+const SETTINGS: [(&str, &str); 19] = [
+    ("role", "none"),
     ("DateStyle", "ISO"),
     ("IntervalStyle", "postgres"),
     ("TimeZone", "UTC"),
@@ -31,6 +32,10 @@ const SETTINGS: [(&str, &str); 15] = [
     ("lock_timeout", "0"),
     ("idle_in_transaction_session_timeout", "0"),
     ("idle_session_timeout", "0"),
+    // If this machine fails, the server releases its locks within half a minute.
+    ("tcp_keepalives_idle", "10"),
+    ("tcp_keepalives_interval", "5"),
+    ("tcp_keepalives_count", "3"),
 ];
 
 pub(super) type Result<T, E = Failure> = std::result::Result<T, E>;
@@ -61,6 +66,14 @@ impl Failure {
     /// Returns the SQLSTATE, or an empty string.
     pub(super) fn state(&self) -> &str {
         if let Self::Rejected { state, .. } = self { state } else { "" }
+    }
+
+    /// Adds a line to the error of a rejected statement.
+    pub(super) fn with_context(mut self, context: &str) -> Self {
+        if let Self::Rejected { text, .. } = &mut self {
+            *text = format!("{text}\n{context}");
+        }
+        self
     }
 
     /// Returns the exit status, as [`crate::run`] defines it.
@@ -128,13 +141,15 @@ pub(super) struct Server {
     pub(super) name: &'static str,
     pub(super) target: Target,
     pub(super) database: String,
+    /// A statement with which each session begins.
+    pub(super) prelude: Option<&'static str>,
     /// A query whose result is empty if this process may no longer change the server.
     fence: RefCell<Option<String>>,
 }
 
 impl Server {
     pub(super) const fn new(name: &'static str, target: Target, database: String) -> Self {
-        Self { name, target, database, fence: RefCell::new(None) }
+        Self { name, target, database, prelude: None, fence: RefCell::new(None) }
     }
 
     pub(super) fn set_fence(&self, query: Option<String>) {
@@ -154,7 +169,11 @@ impl Server {
     }
 
     pub(super) async fn connect(&self) -> Result<Session> {
-        self.connect_with(&self.database, &[]).await
+        let mut session = self.connect_with(&self.database, &[]).await?;
+        if let Some(prelude) = self.prelude {
+            session.query(prelude).await?;
+        }
+        Ok(session)
     }
 
     /// Connects to `database` with further startup `parameters`.

@@ -24,6 +24,9 @@ use crate::shell::error::with_causes;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The key of the advisory lock of [`Source::lock`].
 const LOCK_KEY: i64 = i64::from_be_bytes(*b"flotilla");
+/// Keeps the owner of a table from replacing it by a view, whose functions this command would run (CVE-2024-7348).
+const FORBID_VIEWS: &str = "SELECT set_config(name, 'view, foreign-table', false) FROM pg_settings \
+    WHERE name = 'restrict_nonsystem_relation_kind'";
 /// Selects the relations of users, without temporary ones. `c` is `pg_class`, and `n` is `pg_namespace`.
 pub(super) const USER_RELATIONS: &str = "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE n.nspname NOT IN ('information_schema', 'flotilla_migration') AND n.nspname NOT LIKE 'pg\\_%'";
@@ -97,6 +100,7 @@ impl Source {
             ("PGUSER", user.to_owned()),
             ("PGDATABASE", database.clone()),
             ("PGSSLMODE", mode.clone()),
+            ("PGTZ", "UTC".to_owned()),
             ("PGAPPNAME", APPLICATION.to_owned()),
             ("PGOPTIONS", format!("{} -c standard_conforming_strings=on", config.get_options().unwrap_or_default())),
         ];
@@ -115,7 +119,9 @@ impl Source {
         config.application_name(APPLICATION);
         let timeout = config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT);
         let target = Target { addresses, config, tls, is_tls_optional, timeout };
-        Ok(Self { server: Server::new("PostgreSQL", target, database), environment })
+        let mut server = Server::new("PostgreSQL", target, database);
+        server.prelude = Some(FORBID_VIEWS);
+        Ok(Self { server, environment })
     }
 
     /// Returns a text that tells this database from all others. Does not retry, so that a wrong URL is reported.
@@ -130,7 +136,16 @@ impl Source {
         persist(async || {
             let mut session = self.server.connect().await?;
             if session.value(&format!("SELECT pg_try_advisory_lock({LOCK_KEY})")).await? != "t" {
-                report("waiting for another `flotilla migrate`, which is switching or aborting");
+                let holder = format!(
+                    "SELECT pid FROM pg_locks l, pg_database d WHERE granted AND locktype = 'advisory' \
+                     AND (classid::bigint << 32 | objid::bigint) = {LOCK_KEY} \
+                     AND l.database = d.oid AND datname = current_database()"
+                );
+                report(&format!(
+                    "waiting for another `flotilla migrate`, which is switching or aborting; if it hangs, run in \
+                     PostgreSQL: SELECT pg_terminate_backend({})",
+                    session.value(&holder).await?
+                ));
                 session.query(&format!("SELECT pg_advisory_lock({LOCK_KEY})")).await?;
             }
             let id = session.value("SELECT pg_backend_pid()").await?;
@@ -260,6 +275,8 @@ pub(super) struct Table {
     /// The columns that are replicated, which leaves out the generated ones.
     pub(super) columns: Vec<Column>,
     pub(super) generated: Vec<String>,
+    /// Whether one of those is in the replica identity or the primary key.
+    pub(super) has_generated_key: bool,
     pub(super) estimated_rows: u64,
     /// Why the table cannot be replicated, and what to do.
     pub(super) problem: Option<&'static str>,
@@ -314,6 +331,7 @@ impl Table {
             name: format!("{}.{}", identifier(schema), identifier(name)),
             columns,
             generated,
+            has_generated_key,
             estimated_rows: estimate.parse().unwrap_or(0),
             problem: problems.into_iter().find_map(|(applies, problem)| applies.then_some(problem)),
         }

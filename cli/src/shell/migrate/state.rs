@@ -62,7 +62,8 @@ impl Record {
              CREATE TABLE flotilla_migration.state \
                  (name text PRIMARY KEY, source text, token text, phase text, lsn text); \
              CREATE TABLE flotilla_migration.statements (number int PRIMARY KEY, due_in text, sql text); \
-             CREATE TABLE flotilla_migration.columns (name text, id text, version text, file text); \
+             CREATE TABLE flotilla_migration.columns \
+                 (name text, id text, version text, file text, table_version text); \
              INSERT INTO flotilla_migration.state VALUES ('{name}', {source}, '', '{:?}', '0/0')",
             Phase::Copying
         );

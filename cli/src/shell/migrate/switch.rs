@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::{try_join, try_join3};
+use futures::future::try_join;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::server::{Failure, Result, Server, Session, drop_slot, identifier, literal, literals, persist};
 use super::source::{Table, USER_RELATIONS};
 use super::state::{self, Phase, Record};
-use super::writes::{READ_ONLY, create_triggers};
+use super::writes::{Locks, READ_ONLY, create_triggers};
 use super::{Migration, SwitchArgs, interruptible, report};
 
 /// `finish` stops the writes once catching up has taken less than this.
@@ -62,7 +62,13 @@ impl Server {
             format!("md5(convert_to(ROW({}{})::text, 'UTF8'))", table.column_list(), String::from_iter(generated));
         let sum = format!("sum(('x' || left({hash}, 16))::bit(64)::bigint)");
         // This is not repeated, because the writes are stopped meanwhile.
-        Ok(self.connect().await?.query(&format!("SELECT count(*), {sum} FROM {}", table.name)).await?.concat())
+        let (mut session, name) = (self.connect().await?, &table.name);
+        // The owner could have replaced the table by a view, whose functions would run as this command's user.
+        let kind = format!("SELECT relkind FROM pg_class WHERE oid = {}::regclass", literal(name));
+        if session.value(&format!("BEGIN READ ONLY; LOCK {name} IN ACCESS SHARE MODE; {kind}")).await? != "r" {
+            return Err(Failure::new(format!("{name} in {} is no longer a table", self.name)));
+        }
+        Ok(session.query(&format!("SELECT count(*), {sum} FROM {name}")).await?.concat())
     }
 }
 
@@ -70,16 +76,27 @@ impl Migration {
     pub(super) async fn finish(&self, way_back: Option<&str>, args: SwitchArgs) -> Result<()> {
         self.require_phase(Phase::Following, "the initial copy is not complete: wait for `flotilla migrate`").await?;
         let (mut record, mut lock) = interruptible(self.take_over()).await?;
+        let mut sequences = None;
         if record.phase == Phase::Following {
+            self.source.server.require_writable().await?;
             let prepared = interruptible(self.prepare_flotilla(&mut record, way_back, args)).await;
+            let prepared = prepared.map(|(prepared, locks)| {
+                sequences = Some(locks);
+                prepared
+            });
             self.conclude(&mut record, &mut lock, prepared, Phase::Switched).await?;
         } else if record.phase == Phase::Returned {
             return Err(Failure::new("the database has moved back to PostgreSQL: run `flotilla migrate back` again"));
         }
-        report("applications can now write to Flotilla; PostgreSQL is read-only");
         interruptible(async {
             let name = &record.name;
-            self.source.server.set_default(true).await?;
+            let complete = async {
+                self.complete_schema(&record).await?;
+                report("applications can now write to Flotilla; PostgreSQL is read-only");
+                Ok(())
+            };
+            try_join(complete, self.source.server.set_default(true)).await?;
+            drop(sequences);
             self.remove_from_source(name).await?;
             if !self.has_subscription(name).await? {
                 return self.target.run(state::DROP).await.map(drop);
@@ -136,37 +153,37 @@ impl Migration {
         if Record::phase(&self.target).await? < phase { Err(Failure::new(problem)) } else { Ok(()) }
     }
 
-    /// Stops the writes to PostgreSQL, and completes Flotilla's copy.
+    /// Stops the writes to PostgreSQL, and completes Flotilla's copy. Also returns the locks of the sequences.
     async fn prepare_flotilla(
         &self,
         record: &mut Record,
         way_back: Option<&str>,
         args: SwitchArgs,
-    ) -> Result<Prepared> {
+    ) -> Result<(Prepared, Locks)> {
         let (source, name, schema) = (&self.source.server, record.name.clone(), self.original_schema().await?);
         let check_schema = async || persist(async || schema.check(&self.source, None).await).await;
-        check_schema().await?;
-        let tables = self.source_tables().await?;
+        let tables = schema.tables(&self.source).await?;
         record.enter(Phase::Switching, None, &self.target).await?;
         if let Some(conninfo) = way_back {
             self.subscribe(&name, conninfo, &tables).await?;
         }
-        let apply = async || self.follow(record, Some(self.write_marker().await?)).await;
+        let apply = async || self.follow(record, &tables, Some(self.write_marker().await?)).await;
         catch_up(async || apply().await.map(drop)).await?;
 
         report("stopping the writes to PostgreSQL");
         let stopped_at = Instant::now();
-        let switch = async {
-            let mut locks = within(args, "lock the tables", source.lock(&tables)).await?;
-            within(args, "apply the last changes", apply()).await?;
-            let compared_in = tokio::select! {
-                compared = self.compare(&tables, args) => compared?,
-                Err(failure) = locks.receive() => return Err(failure),
+        let compare_and_seal = async |mut locks: Locks| {
+            let compare = async {
+                // Until the locks were taken, an owner could add objects whose functions the checksums would run.
+                let (_, doubtful) = within(args, "apply the last changes", try_join(apply(), check_schema())).await?;
+                let is_compared = |table: &&Table| !args.skip_checksums || doubtful.contains(&table.id);
+                self.compare(tables.iter().filter(is_compared).collect(), args).await
             };
+            let compared_in = locks.hold_during(compare).await?;
             let seal = async {
                 // If this process leaves during the first request, the server must not commit it.
-                locks.query(&create_triggers(&tables)).await?;
-                locks.query("COMMIT").await?;
+                locks.session.query(&create_triggers(&name, &tables)).await?;
+                locks.session.query("COMMIT").await?;
                 source.copy_sequences_to(&self.target).await?;
                 check_schema().await?;
                 if apply().await? { Err(Failure::new("PostgreSQL has taken a write after the marker")) } else { Ok(()) }
@@ -177,6 +194,12 @@ impl Migration {
             let create_slot = async { if way_back.is_some() { self.target.change(&create).await } else { Ok(()) } };
             within(args, "complete the switch", try_join(seal, create_slot)).await?;
             Ok(Prepared { stopped_at, compared_in })
+        };
+        let switch = async {
+            let mut locks = within(args, "lock the tables", source.lock_tables(&tables, args.timeout)).await?;
+            let lock_sequences = within(args, "lock the sequences", source.lock_sequences(args.timeout));
+            let mut sequences = locks.hold_during(lock_sequences).await?;
+            Ok((sequences.hold_during(compare_and_seal(locks)).await?, sequences))
         };
         source.with_priority(switch).await
     }
@@ -189,7 +212,7 @@ impl Migration {
         }
         self.source.server.change(&format!("ALTER SUBSCRIPTION {name} ENABLE")).await?;
         self.compare_columns(&name).await?;
-        let tables = self.source_tables().await?;
+        let tables = persist(async || Table::read_all(&mut self.source.server.connect().await?).await).await?;
         let await_changes = async || {
             let lsn = self.target.run("SELECT pg_current_wal_lsn()").await?.concat().concat();
             self.await_way_back(&name, &format!("confirmed_flush_lsn >= '{lsn}'")).await
@@ -202,10 +225,10 @@ impl Migration {
         let stopped_at = Instant::now();
         let switch = async {
             within(args, "stop the writes", self.target.set(READ_ONLY, true)).await?;
-            let sequences = self.target.copy_sequences_to(&self.source.server);
-            within(args, "apply the last changes", try_join3(self.compare_columns(&name), sequences, await_changes()))
-                .await?;
-            let compared_in = self.compare(&tables, args).await?;
+            within(args, "apply the last changes", try_join(self.compare_columns(&name), await_changes())).await?;
+            // This comes late, because a statement that was running can still have called `nextval`.
+            within(args, "copy the sequences", self.target.copy_sequences_to(&self.source.server)).await?;
+            let compared_in = self.compare(tables.iter().filter(|_| !args.skip_checksums).collect(), args).await?;
             Ok(Prepared { stopped_at, compared_in })
         };
         self.target.with_priority(switch).await
@@ -236,7 +259,7 @@ impl Migration {
                 *lock = self.source.lock().await?;
             } else if phase == Phase::Switched {
                 // No other process can have switched, so an outage of Flotilla need not stop the applications.
-                self.source.server.unlock().await?;
+                self.source.server.unlock(&record.name).await?;
             }
             report("the switch has failed; undoing its steps");
             let mut record = persist(async || record.reload(&mut self.target.connect().await?).await).await?;
@@ -251,11 +274,11 @@ impl Migration {
         Err(failure)
     }
 
-    /// Returns to the phase before a switch that was not concluded.
+    /// Returns to the phase before a switch that was not concluded, and completes the schema after one that was.
     pub(super) async fn undo_switch(&self, record: &mut Record) -> Result<()> {
         match record.phase {
             Phase::Switching => {
-                self.source.server.unlock().await?;
+                self.source.server.unlock(&record.name).await?;
                 self.remove_way_back(&record.name).await?;
                 record.enter(Phase::Following, None, &self.target).await
             }
@@ -263,6 +286,7 @@ impl Migration {
                 self.target.set(READ_ONLY, false).await?;
                 record.enter(Phase::Switched, None, &self.target).await
             }
+            Phase::Switched => self.complete_schema(record).await,
             _ => Ok(()),
         }
     }
@@ -273,7 +297,7 @@ impl Migration {
             // The subscription must not apply a change to rows that applications have written since.
             self.remove_subscription(&record.name).await?;
             self.source.server.set_default(false).await?;
-            self.source.server.unlock().await?;
+            self.source.server.unlock(&record.name).await?;
             report("applications can now write to PostgreSQL; the database in Flotilla is read-only");
             self.target.set_default(true).await?;
         }
@@ -282,14 +306,10 @@ impl Migration {
         self.target.run(state::DROP).await.map(drop)
     }
 
-    async fn source_tables(&self) -> Result<Vec<Table>> {
-        persist(async || Table::read_all(&mut self.source.server.connect().await?).await).await
-    }
-
-    /// Fails unless all tables have the same rows on both servers. Returns the duration.
-    async fn compare(&self, tables: &[Table], args: SwitchArgs) -> Result<Duration> {
+    /// Fails unless `tables` have the same rows on both servers. Returns the duration.
+    async fn compare(&self, tables: Vec<&Table>, args: SwitchArgs) -> Result<Duration> {
         let began = Instant::now();
-        if args.skip_checksums {
+        if tables.is_empty() {
             return Ok(Duration::ZERO);
         }
         report("comparing checksums");

@@ -45,6 +45,10 @@ impl Migration {
     pub(super) async fn subscribe(&self, name: &str, conninfo: &str, tables: &[Table]) -> Result<()> {
         let source = &self.source.server;
         for table in tables.iter().filter(|table| !table.has_key()) {
+            if table.has_generated_key {
+                let name = &table.name;
+                return Err(Failure::new(format!("PostgreSQL could not find rows in {name}, whose key is generated")));
+            }
             source.run(&format!("SELECT DISTINCT * FROM {} LIMIT 0", table.name)).await.map_err(|failure| {
                 let name = &table.name;
                 Failure::new(format!("PostgreSQL could not find rows in {name}, which has no primary key\n{failure}"))

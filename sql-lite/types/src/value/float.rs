@@ -59,8 +59,11 @@ fn shortest_digits(value: f64, ty: BaseType) -> (String, isize) {
         let integer = digits.parse::<u128>().ok()?.checked_mul(10_u128.checked_pow(zeros)?)?;
         Some(gap > 1.0 && integer.abs_diff(value as u128) == (gap / 2.0) as u128)
     };
-    (shortest.0.len()..=exact_digits as usize + 3)
-        .map(|length| format!("{value:.*e}", length - 1))
+    let closest = |length: usize| format!("{value:.*e}", length - 1);
+    // Below a power of two the floats are denser, so the closest result may be another float while Rust's is not.
+    [closest(shortest.0.len()), text]
+        .into_iter()
+        .chain((shortest.0.len() + 1..=exact_digits as usize + 3).map(closest))
         .filter(|text| parse(text, ty) == Ok(value))
         .map(|text| split(&text))
         .find(|candidate| is_midpoint(candidate) != Some(true))
