@@ -105,7 +105,8 @@ impl RaftStore {
         // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot
         // is being installed, or while this iteration has unwritten changes, such as replayed splits.
         let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
-        let may_follow = engine_matches && !ctx.support.is_out_of_service();
+        // Stored changes have no other path, and only a leaseholder serves them.
+        let may_follow = engine_matches && (!ctx.support.is_out_of_service() || request.command.as_changes().is_some());
         let streamed = request.command.historical_timestamp().map(|_| self.closed.closed_for(replica));
         let attempt =
             may_follow.then(|| replica.try_follower_read(ctx, engine, &request, streamed.unwrap_or_default()));

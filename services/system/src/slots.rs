@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, ProtectRequest, Router};
 use flotilla_types::{Key, KeySpan, Protection, RequestId, SafetyRule, Timestamp, keys, milliseconds, stable_hash};
+use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use humantime::format_duration;
 use serde::{Deserialize, Serialize};
@@ -224,10 +225,9 @@ pub async fn protect_clients(router: &Router, events: &EventLog) -> Infallible {
             let oldest = usable.iter().map(|slot| slot.confirmed).min().unwrap_or(Timestamp::MAX);
             lag.set(router.clock().physical().since(oldest));
             lost.set(unusable.len() as f64);
-            for slot in usable {
-                protect_client(router, events, slot, deadline()).await?;
-            }
-            Ok::<_, SystemError>(())
+            // An unavailable range must not keep the other ranges from being protected for all slots.
+            let results = join_all(usable.into_iter().map(|slot| protect_client(router, events, slot, deadline())));
+            results.await.into_iter().collect::<Result<(), _>>()
         };
         if let Err(error) = pass.await {
             tracing::debug!(%error, "cannot move the protections of replication slots yet");
@@ -343,22 +343,30 @@ impl Reader {
         let Slot { name, confirmed, .. } = &self.slot;
         let is_safe = router.follows(SafetyRule::SlotProtectsConfirmed);
         let at = if is_safe { *confirmed } else { Timestamp::from_wall(records::now(router)) };
-        for spans in spans.chunks(Protection::SPANS_MAX) {
-            let request = ProtectRequest {
-                id: protection_id(name, at, spans),
-                spans: spans.to_vec(),
-                timestamp: Some(at),
-                lifetime: Protection::LIFETIME_MAX,
-                owner: format!("{OWNER_PREFIX}{name}"),
-            };
-            router.protect(request, deadline).await?;
-        }
-        // A former reader has a lower timestamp, and so cannot release the protection of the current one.
-        for old in router.protections(deadline).await?.list {
-            if holder(&old) == Some(name) && old.timestamp < at {
+        let (chunks, now) = (|| spans.chunks(Protection::SPANS_MAX), router.clock().mono());
+        let protect = async {
+            for spans in chunks() {
+                let request = ProtectRequest {
+                    id: protection_id(name, at, spans),
+                    spans: spans.to_vec(),
+                    timestamp: Some(at),
+                    lifetime: Protection::LIFETIME_MAX,
+                    owner: format!("{OWNER_PREFIX}{name}"),
+                };
+                // The rest of the time is for releasing the old protections.
+                router.protect(request, now + deadline.saturating_sub(now) * 3 / 4).await?;
+            }
+            Ok(())
+        };
+        let (result, list) = (protect.await, router.protections(deadline).await?.list);
+        // The old protections can go once the new ones are recorded, even if an unavailable range has not acknowledged
+        // those: every version of the record that it may read has one or the other.
+        if chunks().all(|spans| list.iter().any(|it| it.id == protection_id(name, at, spans))) {
+            // A former reader has a lower timestamp, and so cannot release the protection of the current one.
+            for old in list.iter().filter(|old| holder(old) == Some(name) && old.timestamp < at) {
                 router.unprotect(old.id, deadline).await?;
             }
         }
-        Ok(())
+        result
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_pgoutput::{Column, Identity, Lsn, Message, Relation, Row, ServerMessage, UnixMicros, Value};
 use flotilla_sql_exec::spill::Sorted;
-use flotilla_sql_functions::context::Environment;
+use flotilla_sql_functions::context::{Environment, Reservation};
 use flotilla_sql_types::codec::{IndexCodec, RowDecoder};
 use flotilla_sql_types::error::{Result, SqlError, SqlState};
 use flotilla_sql_types::schema::{Oid, ReplicaIdentity, Table};
@@ -68,37 +68,47 @@ impl TableFormat {
         })
     }
 
-    /// Converts a stored row. The columns whose positions do not satisfy `is_needed` are NULL.
-    pub(crate) fn row(&self, key: &[u8], stored: &[u8], is_needed: impl Fn(usize) -> bool) -> Result<Row> {
+    /// Converts a stored row. The columns whose positions do not satisfy `is_needed` are NULL. `held` grows by the size
+    /// of the text, and of a message with it.
+    pub(crate) fn row(
+        &self,
+        key: &[u8],
+        stored: &[u8],
+        is_needed: impl Fn(usize) -> bool,
+        held: &mut Reservation,
+    ) -> Result<Row> {
         let (memory, mut values) = (&self.env.statement_memory, vec![Datum::Null; self.column_types.len()]);
         memory.allow_for_row(stored.len());
         self.decoder.decode(&Key::new(key.to_vec()), stored, memory, |position, value| values[position] = value)?;
         self.env.work.add_values(&values);
         let convert = |(position, value): (usize, Datum)| match value.is_null() || !is_needed(position) {
             true => Ok(Value::Null),
-            false => to_text(&value, self.column_types[position], &self.env).map(|text| Value::Text(text.into())),
+            false => {
+                let text = to_text(&value, self.column_types[position], &self.env)?;
+                held.grow(2 * text.len()).map(|()| Value::Text(text.into()))
+            }
         };
         values.into_iter().enumerate().map(convert).collect()
     }
 
-    fn insertion(&self, record: Record<'_>) -> Result<Message> {
-        Ok(Message::Insert { table: self.relation.id, new: self.row(record.key, record.new, |_| true)? })
+    fn insertion(&self, record: Record<'_>, held: &mut Reservation) -> Result<Message> {
+        Ok(Message::Insert { table: self.relation.id, new: self.row(record.key, record.new, |_| true, held)? })
     }
 
-    fn identity(&self, record: Record<'_>) -> Result<Row> {
-        self.row(record.key, record.old, |position| self.relation.columns[position].is_key)
+    fn identity(&self, record: Record<'_>, held: &mut Reservation) -> Result<Row> {
+        self.row(record.key, record.old, |position| self.relation.columns[position].is_key, held)
     }
 
     fn is_full(&self) -> bool {
         self.relation.identity == Identity::Full
     }
 
-    fn deletion(&self, record: Record<'_>) -> Result<Message> {
-        Ok(Message::Delete { table: self.relation.id, old: self.identity(record)?, is_whole: self.is_full() })
+    fn deletion(&self, record: Record<'_>, held: &mut Reservation) -> Result<Message> {
+        Ok(Message::Delete { table: self.relation.id, old: self.identity(record, held)?, is_whole: self.is_full() })
     }
 
-    fn update(&self, record: Record<'_>) -> Result<Message> {
-        let (new, is_whole) = (self.row(record.key, record.new, |_| true)?, self.is_full());
+    fn update(&self, record: Record<'_>, held: &mut Reservation) -> Result<Message> {
+        let (new, is_whole) = (self.row(record.key, record.new, |_| true, held)?, self.is_full());
         // An update keeps the primary key. A change of it is a deletion and an insertion.
         let may_differ = !record.old.is_empty() && self.relation.identity != Identity::Default;
         let differs = |old: &Row| {
@@ -108,9 +118,16 @@ impl TableFormat {
                 .zip(old.iter().zip(&new))
                 .any(|(column, (old, new))| column.is_key && old != new)
         };
-        let old = may_differ.then(|| self.identity(record)).transpose()?.filter(|old| is_whole || differs(old));
+        let old = may_differ.then(|| self.identity(record, held)).transpose()?.filter(|old| is_whole || differs(old));
         let old = old.or_else(|| is_whole.then(|| new.clone()));
         Ok(Message::Update { table: self.relation.id, old, is_whole, new })
+    }
+
+    /// Returns the deletion of the row that an update replaces. `old` is `None` if `new` has the same identity.
+    fn deletion_for(&self, old: Option<Row>, new: Row) -> Message {
+        let key = |(value, column): (Value, &Column)| if column.is_key { value } else { Value::Null };
+        let old = old.unwrap_or_else(|| new.into_iter().zip(&self.relation.columns).map(key).collect());
+        Message::Delete { table: self.relation.id, old, is_whole: self.is_full() }
     }
 }
 
@@ -144,8 +161,8 @@ pub(crate) struct Round {
     end: Tick,
     /// The tick whose `Begin` was sent last, and the number of its changes so far.
     open: Option<(Tick, u64)>,
-    /// The formats that are in use, by the position of their schema and their table.
-    formats: BTreeMap<(usize, Oid), Arc<TableFormat>>,
+    /// The formats that are in use, by the arguments of [`Self::format`].
+    formats: BTreeMap<(usize, Oid, bool), Arc<TableFormat>>,
     /// The timestamp of the last record.
     timestamp: Timestamp,
     /// The tables whose updates at that timestamp are sent as deletions and insertions.
@@ -167,6 +184,7 @@ impl Round {
         authorize: &(dyn Fn(&Schema, Oid) -> Result<()> + Sync),
     ) -> Result<bool> {
         let (mut authorized, mut truncated) = (BTreeSet::new(), Vec::new());
+        let mut held = self.schemas[0].env.statement_memory.reserve();
         while batch.bytes < BATCH_BYTES || !truncated.is_empty() {
             let next = Record::current(&self.sorted).map(|record| record.group);
             if let Some((tick, _)) = self.open.take_if(|open| next.is_none_or(|it| Tick::of(it.timestamp) > open.0)) {
@@ -191,14 +209,14 @@ impl Round {
             if authorized.insert((position, table)) {
                 authorize(&self.schemas[position], table)?;
             }
-            let format = self.format(position, table)?;
+            let format = self.format(position, table, is_replaced)?;
             if sent.get(&table) != Some(&format.relation) {
                 let relation = Message::Relation(Arc::clone(&format.relation));
                 format.types.iter().cloned().chain([relation]).for_each(|message| batch.push(Lsn(0), message));
             }
             sent.insert(table, Arc::clone(&format.relation));
-            let message = self.take_change(group, &format, &mut truncated).await.map_err(|error| {
-                if error.state != SqlState::PROGRAM_LIMIT_EXCEEDED {
+            let message = self.take_change(group, &format, &mut truncated, &mut held).await.map_err(|error| {
+                if ![SqlState::PROGRAM_LIMIT_EXCEEDED, SqlState::OUT_OF_MEMORY].contains(&error.state) {
                     return error;
                 }
                 let (name, lsn) = (&format.relation.name, tick.end_lsn());
@@ -215,15 +233,25 @@ impl Round {
         Ok(false)
     }
 
-    fn format(&mut self, position: usize, id: Oid) -> Result<Arc<TableFormat>> {
-        if let Some(format) = self.formats.get(&(position, id)) {
+    /// Returns the format of a table in the schema at `position`. If the next schema change `is_replacing` the rows, it
+    /// has the names from after that change, which the subscriber has made already.
+    fn format(&mut self, position: usize, id: Oid, is_replacing: bool) -> Result<Arc<TableFormat>> {
+        if let Some(format) = self.formats.get(&(position, id, is_replacing)) {
             return Ok(Arc::clone(format));
         }
-        self.formats = self.formats.split_off(&(position.saturating_sub(1), Oid::NONE));
+        self.formats = self.formats.split_off(&(position.saturating_sub(1), Oid::NONE, false));
         let schema = &self.schemas[position];
         let table = schema.table(id).ok_or_else(|| SqlError::internal(format!("table {id} does not exist")))?;
-        let format = Arc::new(TableFormat::new(table, &schema.env)?);
-        self.formats.insert((position, id), Arc::clone(&format));
+        let mut table = Arc::clone(table);
+        if let Some(next) = self.schemas.get(position + 1).and_then(|next| next.table(id)).filter(|_| is_replacing) {
+            let renamed = Arc::make_mut(&mut table);
+            renamed.header.name.clone_from(&next.header.name);
+            for column in &mut renamed.columns {
+                column.name = next.column(column.id).map_or(&column.name, |it| &it.name).clone();
+            }
+        }
+        let format = Arc::new(TableFormat::new(&table, &schema.env)?);
+        self.formats.insert((position, id, is_replacing), Arc::clone(&format));
         Ok(format)
     }
 
@@ -233,17 +261,17 @@ impl Round {
         group: Group,
         format: &TableFormat,
         truncated: &mut Vec<u32>,
+        held: &mut Reservation,
     ) -> Result<Option<Message>> {
         let record = Record::current(&self.sorted).expect("the caller has seen the record");
         let is_divided = self.divided.contains(&group.table);
-        let (message, alternative) = match group.kind {
-            Kind::Delete | Kind::DeleteReplaced => (Some(format.deletion(record)?), None),
-            Kind::UniqueUpdate if is_divided => (Some(format.deletion(record)?), None),
-            Kind::UniqueUpdate => (Some(format.update(record)?), Some(format.deletion(record)?)),
-            Kind::Update => (Some(format.update(record)?), None),
-            Kind::Reinsert if !is_divided => (None, None),
-            Kind::Insert | Kind::Reinsert => (Some(format.insertion(record)?), None),
-            Kind::Truncate => (None, None),
+        let message = match group.kind {
+            Kind::Delete | Kind::DeleteReplaced => Some(format.deletion(record, held)?),
+            Kind::UniqueUpdate if is_divided => Some(format.deletion(record, held)?),
+            Kind::UniqueUpdate | Kind::Update => Some(format.update(record, held)?),
+            Kind::Reinsert if !is_divided => None,
+            Kind::Insert | Kind::Reinsert => Some(format.insertion(record, held)?),
+            Kind::Truncate => None,
         };
         self.sorted.advance().await?;
         let next = Record::current(&self.sorted).map(|record| record.group);
@@ -253,10 +281,12 @@ impl Round {
             let is_last = next.is_none_or(|next| (next.timestamp, next.kind) != (group.timestamp, group.kind));
             return Ok(is_last.then(|| Message::Truncate { tables: std::mem::take(truncated), options: 0 }));
         }
-        if alternative.is_some() && next == Some(group) {
-            self.divided.insert(group.table);
-            return Ok(alternative);
-        }
-        Ok(message)
+        Ok(match message {
+            Some(Message::Update { old, new, .. }) if group.kind == Kind::UniqueUpdate && next == Some(group) => {
+                self.divided.insert(group.table);
+                Some(format.deletion_for(old, new))
+            }
+            other => other,
+        })
     }
 }

@@ -24,8 +24,10 @@ use crate::{Consumer, deadline};
 
 /// The size of the changes at which a round of several ticks is shortened, in bytes.
 const ROUND_BYTES_MAX: u64 = 512 << 20;
-/// The number of schema changes after which a round ends. Each keeps a version of the catalog in memory.
+/// The number of schema changes after which a round ends, and the size of their descriptors in bytes. These stay in
+/// memory that all sessions share, for as long as the client takes to read the round.
 const SCHEMA_CHANGES_MAX: usize = 256;
+const DESCRIPTOR_BYTES_MAX: usize = 512 << 10;
 /// Minimum time between the starts of two rounds.
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
@@ -63,8 +65,16 @@ impl Publisher {
         // The publisher is not polled while its client does not read, and would then block its user's statements.
         consumer.env.work = WorkMeter::default();
         let current = consumer.catalog.current(deadline(&consumer.router)).await?;
+        let find = |catalogs: &[&Snapshot]| Subscription::new(consumer.env.database, publications.clone(), catalogs);
+        let subscription = match find(&[&current]) {
+            // A publication that has been dropped still has its earlier changes.
+            Err(_) if position.end() < consumer.router.clock().physical() => {
+                find(&[&current, &consumer.catalog.snapshot_at(position.end(), deadline(&consumer.router)).await?])?
+            }
+            found => found?,
+        };
         let mut publisher = Self {
-            subscription: Subscription::new(consumer.env.database, publications, &current)?,
+            subscription,
             feed: Feed::new(consumer.router.clone(), slot),
             consumer,
             position,
@@ -111,7 +121,6 @@ impl Publisher {
         let versions = Some((current.identity().clone(), roles.version()));
         if self.authorized != versions {
             consumer.check_privilege()?;
-            self.subscription.check_exists(&current)?;
             let tables = self.subscription.tables(&current);
             tables.keys().try_for_each(|id| check_table(consumer, &current, None, &roles, *id))?;
             self.authorized = versions;
@@ -209,7 +218,11 @@ impl Publisher {
             changed.retain(|at, _| *at <= end.end());
         }
         let (Consumer { catalog, router, .. }, mut schemas) = (&self.consumer, vec![first]);
+        let mut bytes = 0;
         for (at, ids) in changed.into_iter().filter(|_| router.follows(SafetyRule::PublishSchemaOfChange)) {
+            if at > end.end() {
+                break;
+            }
             let before = &schemas[schemas.len() - 1];
             let read = catalog.snapshot_after(&before.env.snapshot, &ids, at, deadline(router)).await;
             let checked = read.map(|snapshot| self.schema(snapshot, at)).and_then(|after| {
@@ -217,7 +230,17 @@ impl Publisher {
                 check_values_are_kept(before, &after).map(|()| after)
             });
             match checked {
-                Ok(schema) => schemas.push(schema),
+                Ok(schema) => {
+                    bytes += ids
+                        .iter()
+                        .filter_map(|id| schema.env.snapshot.get(*id))
+                        .map(|it| it.size_bytes())
+                        .sum::<usize>();
+                    if bytes > DESCRIPTOR_BYTES_MAX {
+                        *end = Tick::of(at);
+                    }
+                    schemas.push(schema);
+                }
                 Err(error) => {
                     *end = Tick::of(at).previous();
                     schemas.retain(|schema| schema.from <= end.end());

@@ -18,18 +18,13 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Fails with SQLSTATE 42704 unless `current` has all of the publications `names`.
-    pub(crate) fn new(database: Oid, names: BTreeSet<String>, current: &Snapshot) -> Result<Self> {
-        let find = |name: &String| match current.lookup_publication(database, name) {
+    /// Fails with SQLSTATE 42704 unless each of the publications `names` is in one of `catalogs`.
+    pub(crate) fn new(database: Oid, names: BTreeSet<String>, catalogs: &[&Snapshot]) -> Result<Self> {
+        let find = |name: &String| match catalogs.iter().find_map(|it| it.lookup_publication(database, name)) {
             Some(publication) => Ok(publication.header.id),
             None => Err(error!(UNDEFINED_OBJECT, "publication \"{name}\" does not exist")),
         };
         Ok(Self { database, ids: names.iter().map(find).collect::<Result<_>>()?, names })
-    }
-
-    /// Fails if a publication no longer exists, because the stream would then skip its changes.
-    pub(crate) fn check_exists(&self, current: &Snapshot) -> Result<()> {
-        Self::new(self.database, self.names.clone(), current).map(drop)
     }
 
     /// Fails with SQLSTATE 55000 if a publication of `before` is missing from `after`. Another one of its name, later,
@@ -122,7 +117,7 @@ pub(crate) enum Transition {
     Filled,
     /// Likewise, after a truncation. A table that was unlogged is also sent again.
     Truncated,
-    /// By a comparison of all its rows before and after. The versions of a rewrite do not tell which rows have changed
+    /// From all its rows before and after. The versions of a rewrite do not tell which rows have changed
     /// in its transaction, and a column with a default changes all rows without any version.
     Compared,
 }
@@ -131,10 +126,10 @@ impl Transition {
     pub(crate) fn between(old: Option<&Arc<Table>>, new: &Arc<Table>) -> Self {
         let Some(old) = old else { return Self::Filled };
         // Without a key, no update could find a row whose new value is unknown. As in PostgreSQL, the subscriber's own
-        // default then applies.
-        let has_values = |column: &&Column| {
-            (column.missing_value.is_some() && key_columns(new).is_some()) || old.column(column.id).is_ok()
-        };
+        // default then applies, provided that it is a constant.
+        let is_sent = || key_columns(new).is_some() || new.history.computed_defaults != old.history.computed_defaults;
+        let has_values =
+            |column: &&Column| (column.missing_value.is_some() && is_sent()) || old.column(column.id).is_ok();
         if Arc::ptr_eq(old, new) {
             Self::Continues
         } else if new.history.truncations != old.history.truncations || !old.is_publishable() {

@@ -16,7 +16,7 @@ use flotilla_sql_types::error::{Result, SqlState, error};
 use flotilla_sql_types::value::{BaseType, Datum, system};
 use flotilla_system::SystemError;
 use flotilla_system::slots::{self, Reader};
-use futures::future::{BoxFuture, Either, select};
+use futures::future::{self, BoxFuture, Either, select};
 use futures::{FutureExt, StreamExt, select_biased, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -142,13 +142,13 @@ async fn exchange(
 ) -> Result<()> {
     let (router, clock) = (&consumer.router, consumer.router.clock());
     let next = |mut publisher: Publisher| async move { Some((Box::pin(publisher.next()).await, publisher)) };
-    let mut batches = pin!(stream::unfold(publisher, next).fuse());
+    let mut batches = pin!(stream::unfold(publisher, next).peekable());
     let (mut last_feedback, mut last_keepalive) = (clock.mono(), clock.mono());
     let timed_out =
         || error!(CONNECTION_FAILURE, "terminating the replication stream, because the client is not responding");
     loop {
         let pause = (last_keepalive + KEEPALIVE_INTERVAL).saturating_sub(clock.mono());
-        let (mut messages, mut bytes, mut needs_keepalive) = (Vec::new(), 0, false);
+        let (mut messages, mut bytes, mut needs_keepalive, mut is_within_batch) = (Vec::new(), 0, false, true);
         select_biased! {
             received = connection.receive().fuse() => {
                 let Some(message) = received? else { return Ok(()) };
@@ -164,7 +164,7 @@ async fn exchange(
                 let batch = batch?;
                 let (position, sent) = (batch.position.end_lsn().0, &mut status.lock().positions[0]);
                 needs_keepalive = std::mem::replace(sent, position) < position && batch.messages.is_empty();
-                (messages, bytes) = (batch.messages, batch.bytes);
+                (messages, bytes, is_within_batch) = (batch.messages, batch.bytes, false);
             }
             () = clock.sleep(pause).fuse() => {}
         }
@@ -180,7 +180,18 @@ async fn exchange(
         metrics::counter!("flotilla_replication_sent_bytes_total").increment(bytes as u64);
         let began = clock.mono();
         let limit = began + CLIENT_TIMEOUT + Duration::from_secs(bytes as u64 / CLIENT_RATE_MIN);
-        router.before(limit, connection.send(messages)).await.ok_or_else(timed_out)??;
+        // Within a batch, the publisher may hold the lock with which all sessions load the catalog, so it must go on.
+        let complete_batch = pin!(async {
+            if is_within_batch {
+                batches.as_mut().peek().await;
+            }
+            future::pending::<Infallible>().await
+        });
+        let sent = select(connection.send(messages), complete_batch).map(|first| match first {
+            Either::Left((result, _)) => result,
+            Either::Right((never, _)) => match never {},
+        });
+        router.before(limit, sent).await.ok_or_else(timed_out)??;
         // Feedback is not read during that wait.
         last_feedback += clock.mono().saturating_sub(began);
     }
@@ -202,6 +213,8 @@ async fn follow_slot(consumer: &Consumer, reader: &mut Reader, status: &Mutex<St
         };
         checked = clock.mono();
         let name = status.lock().slot.clone();
+        // The publisher checks this too, but not while an open transaction holds it back.
+        consumer.check_privilege()?;
         consumer.owned(&name, Some(reader.slot().clone()))?;
         if let Some(error) = result.err().filter(|error: &SystemError| !error.is_transient()) {
             return Err(consumer.explain_rejection(&name, reader.slot(), error).await);

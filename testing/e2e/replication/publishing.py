@@ -11,6 +11,8 @@ from sql_cluster import say
 
 SCHEMA = """CREATE TABLE items (id int PRIMARY KEY, u int UNIQUE, body text);
     CREATE TABLE bag (v int); ALTER TABLE bag REPLICA IDENTITY FULL;
+    CREATE TABLE heap (v int); ALTER TABLE heap REPLICA IDENTITY FULL;
+    CREATE TABLE blobs (id int PRIMARY KEY, u int UNIQUE, b bytea); ALTER TABLE blobs REPLICA IDENTITY FULL;
     CREATE TABLE large (id int PRIMARY KEY, v int)"""
 DEBEZIUM = """\
 name=engine
@@ -34,6 +36,7 @@ def subscriber(sites, arguments):
     for database in (publisher, copy):
         database.query(SCHEMA)
     publisher.query("INSERT INTO items SELECT n, n, 'first' FROM generate_series(1, 5000) n")
+    publisher.query("INSERT INTO heap VALUES (1); INSERT INTO blobs VALUES (0, 0), (1, 1)")
     publisher.query("CREATE PUBLICATION everything FOR ALL TABLES")
     is_copied = threading.Event()
 
@@ -57,6 +60,9 @@ def subscriber(sites, arguments):
         ("a new key", "ALTER TABLE bag ADD id serial PRIMARY KEY"),
         ("a new column with the identity FULL", "ALTER TABLE bag ADD r float DEFAULT random()"),
         ("rows of 8 MB", "UPDATE items SET body = repeat(md5(id::text), 250000) WHERE id <= 12"),
+        ("a column with the default now()", "ALTER TABLE heap ADD at timestamptz DEFAULT now(); DELETE FROM heap"),
+        ("whole old rows of 8 MB", "UPDATE blobs SET b = convert_to(repeat(md5(''), 250000), 'UTF8') WHERE u = 0"),
+        ("a swap of such rows", "UPDATE blobs SET u = 1 - u"),
         ("a bulk load", f"INSERT INTO large SELECT n, 0 FROM generate_series(1, {arguments.rows}) n"),
         (f"a transaction of {arguments.rows} rows", "UPDATE large SET v = id"),
         ("a truncation", "TRUNCATE large, bag; INSERT INTO bag (v) VALUES (4)"),

@@ -120,8 +120,10 @@ impl Statement {
             {
                 check(false, "give the attribute CREATEDB to role", name)
             }
-            Change::SetAttribute { name, attribute: Attribute::Replicates(true), .. } => {
-                check(false, "give the attribute REPLICATION to role", name)
+            Change::SetAttribute { name, attribute: Attribute::Replicates(is_set), .. }
+                if *is_set || roles.get(name).is_some_and(|role| role.replicates) =>
+            {
+                check(false, "change the attribute REPLICATION of role", name)
             }
             Change::SetPassword { user: name, .. } | Change::SetAttribute { name, .. } => {
                 check(manages(roles, own, name), "alter role", name)

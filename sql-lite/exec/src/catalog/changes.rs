@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use flotilla_sql_functions::context::is_read_only;
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{
     ColumnAnnotations, Descriptor, Epochs, Index, IndexAnnotations, IndexState, Oid, Snapshot, Table, TableAnnotations,
@@ -195,6 +196,8 @@ impl Changes {
         let (ours, theirs) = (&self.snapshot, &latest.snapshot);
         placement::check_concurrent(self.ids.iter().filter_map(|id| ours.get(*id)), base, ours, theirs)?;
         placement::check_concurrent(theirs.changed_after(self.base.number), base, theirs, ours)?;
+        check_read_only(self.ids.iter().filter_map(|id| ours.get(*id)), base, ours, theirs)?;
+        check_read_only(theirs.changed_after(self.base.number), base, theirs, ours)?;
         let mut snapshot = latest.snapshot.clone();
         // Remove all old versions first, so that one changed object can take the former name of another.
         self.ids.iter().for_each(|id| snapshot.remove(*id));
@@ -263,6 +266,23 @@ impl Changes {
         table.indexes.extend(added);
         Some(Descriptor::Table(Arc::new(table)))
     }
+}
+
+/// Fails if one side has created a table, among `changed` of `creator`, while the `other` has made its database
+/// read-only. That side has not waited for the writers of the table.
+fn check_read_only<'a>(
+    changed: impl Iterator<Item = &'a Descriptor>,
+    base: &Snapshot,
+    creator: &Snapshot,
+    other: &Snapshot,
+) -> Result<()> {
+    for table in changed.filter(|it| matches!(it, Descriptor::Table(_)) && base.get(it.header().id).is_none()) {
+        let database = creator.get(table.header().parent).map_or(Oid::NONE, |schema| schema.header().parent);
+        if is_read_only(other, database) && !is_read_only(base, database) {
+            return Err(table.conflict());
+        }
+    }
+    Ok(())
 }
 
 /// Returns the indexes that the table `new` has gained, if they are public and its definition is otherwise unchanged.

@@ -26,7 +26,7 @@ pub use self::memory::{
 pub use self::privileges::Login;
 pub use self::privileges::{LaterCatalog, Subject};
 pub use self::progress::{Phase, Progress};
-pub use self::read_only::READ_ONLY;
+pub use self::read_only::{READ_ONLY, is_read_only};
 pub use self::settings::*;
 pub use self::spill::SpillDisk;
 pub use self::spill::{SpillAccount, SpillSpace, io_failed};

@@ -1,8 +1,9 @@
 //! Finds the changes of a table at a schema change by comparing its rows before and after.
 //!
-//! The primary key may have changed, so both sides are sorted together by a hash of the columns that they have in
-//! common. A row that is on one side only is a deletion or an insertion. A row that is on both is an update if the
-//! table has gained columns, and otherwise no change.
+//! If the table keeps its storage, the versions tell which rows its transaction has changed. Otherwise the primary key
+//! may have changed, so both sides are sorted together by a hash of the columns that they have in common. A row that is
+//! on one side only is a deletion or an insertion. A row that is on both is an update if the table has gained columns,
+//! and otherwise no change.
 
 use std::collections::BTreeSet;
 
@@ -80,9 +81,28 @@ impl<'a> Comparison<'a> {
         Ok(Self { id, schemas: [before, after], common, kept })
     }
 
+    /// Returns whether the table must be truncated and sent again instead.
+    pub(crate) fn needs_truncation(&self) -> bool {
+        self.kept == Kept::Truncation
+    }
+
+    /// Returns whether [`Self::run`] leaves out the rows that have a version at the schema change.
+    pub(crate) fn leaves_versions(&self) -> bool {
+        let [old, new] = self.schemas.map(|schema| schema.table(self.id).map(|table| rows_span(table)));
+        old == new && matches!(self.kept, Kept::Nothing | Kept::Update)
+    }
+
     pub(crate) async fn run(&self, collector: &mut Collector<'_>) -> Result<()> {
-        if self.kept == Kept::Truncation {
-            return collector.add_rows(self.id, self.schemas[1], true).await;
+        if self.leaves_versions() {
+            let (at, mut span) = (self.schemas[1].from, rows_span(table_in(self.schemas[1], self.id)?));
+            while self.kept == Kept::Update
+                && let Some(rows) = feed::next_rows(collector.router, &mut span, at).await?
+            {
+                for row in rows.iter().filter(|row| row.timestamp < at) {
+                    collector.push(self.record(Kind::Update, (row.key.as_bytes(), &row.value))).await?;
+                }
+            }
+            return Ok(());
         }
         let mut sorter = Sorter::new(&self.schemas[1].env);
         for side in [NEW, OLD] {
@@ -126,8 +146,8 @@ impl<'a> Comparison<'a> {
                     collector.push(self.record(kind, (key, &row.value))).await?;
                     continue;
                 }
-                let mut hash = Sha256::new();
-                for value in format.row(key, &row.value, |position| is_common[position])?.iter().zip(&is_common) {
+                let (mut hash, mut held) = (Sha256::new(), schema.env.statement_memory.reserve());
+                for value in format.row(key, &row.value, |at| is_common[at], &mut held)?.iter().zip(&is_common) {
                     match value {
                         (Value::Text(text), _) => hash.update([&(text.len() as u64).to_be_bytes(), &text[..]].concat()),
                         (_, true) => hash.update(u64::MAX.to_be_bytes()),

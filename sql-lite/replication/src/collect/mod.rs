@@ -35,21 +35,33 @@ type UniqueDecoders = BTreeMap<(usize, bool), Option<RowDecoder>>;
 impl Collector<'_> {
     pub(crate) async fn run(mut self, feed: &mut Feed) -> Result<Records> {
         let tables: BTreeSet<Oid> = self.schemas.iter().flat_map(|it| it.published.keys().copied()).collect();
+        let steps = self.schemas.iter().zip(&self.schemas[1..]);
+        let resent = steps.map(|(before, after)| resent_tables(before, after)).collect::<Result<Vec<_>>>()?;
         for id in tables {
-            self.add_table(id, feed).await?;
+            self.add_table(id, &resent, feed).await?;
             self.schemas[0].env.work.yield_after_batch().await;
         }
         Ok(self.records)
     }
 
-    /// Reads the versions of each interval in which the table is published and keeps its storage.
-    async fn add_table(&mut self, id: Oid, feed: &mut Feed) -> Result<()> {
+    /// Reads the versions of each interval in which the table is published and keeps its storage. `resent` has the
+    /// [`resent_tables`] of each schema change.
+    async fn add_table(&mut self, id: Oid, resent: &[BTreeSet<Oid>], feed: &mut Feed) -> Result<()> {
         let schemas = self.schemas;
         let mut open = schemas[0].published(id).map(|(table, _)| (table, schemas[0].from));
-        for (before, after) in schemas.iter().zip(&schemas[1..]) {
+        for ((before, after), resent) in schemas.iter().zip(&schemas[1..]).zip(resent) {
             let published = after.published(id).map(|(table, _)| table);
-            let transition = published.map(|table| Transition::between(before.table(id), table));
-            if transition == Some(Transition::Continues) {
+            let has_versions = match published.map(|table| Transition::between(before.table(id), table)) {
+                None => false,
+                Some(Transition::Filled) => self.add_rows(id, after, resent.contains(&id)).await.map(|()| false)?,
+                Some(Transition::Continues) if !resent.contains(&id) => true,
+                Some(Transition::Compared) if !resent.contains(&id) => {
+                    let comparison = Comparison::new(id, before, after)?;
+                    comparison.run(self).await.map(|()| comparison.leaves_versions())?
+                }
+                Some(_) => self.add_rows(id, after, true).await.map(|()| false)?,
+            };
+            if has_versions {
                 open = open.or(published.map(|table| (table, after.from.prev())));
                 continue;
             }
@@ -57,18 +69,13 @@ impl Collector<'_> {
                 self.add_versions(table, start, after.from.prev(), feed).await?;
             }
             open = published.map(|table| (table, after.from));
-            match transition {
-                Some(Transition::Compared) => Comparison::new(id, before, after)?.run(self).await?,
-                Some(transition) => self.add_rows(id, after, transition == Transition::Truncated).await?,
-                None => {}
-            }
         }
         let Some((table, start)) = open else { return Ok(()) };
         self.add_versions(table, start, self.up_to, feed).await
     }
 
     /// Adds all rows that the table has after the schema change as insertions.
-    pub(crate) async fn add_rows(&mut self, id: Oid, schema: &Schema, is_truncated: bool) -> Result<()> {
+    async fn add_rows(&mut self, id: Oid, schema: &Schema, is_truncated: bool) -> Result<()> {
         let group = |kind| Group { timestamp: schema.from, kind, table: id };
         if is_truncated {
             self.push(Record { group: group(Kind::Truncate), key: &[], old: &[], new: &[] }).await?;
@@ -177,6 +184,24 @@ impl Collector<'_> {
         }
         if is_published { self.records.push(record).await } else { Ok(()) }
     }
+}
+
+/// Returns the tables that a schema change has not truncated, but that are sent as if it had. A subscriber can truncate
+/// a table only together with those that refer to it.
+fn resent_tables(before: &Schema, after: &Schema) -> Result<BTreeSet<Oid>> {
+    let (mut pending, mut resent) = (Vec::new(), BTreeSet::new());
+    for (id, table) in after.published.keys().filter_map(|id| Some((*id, after.table(*id)?))) {
+        let is_compared = Transition::between(before.table(id), table) == Transition::Compared;
+        if is_compared && Comparison::new(id, before, after)?.needs_truncation() {
+            pending.push(id);
+        }
+    }
+    while let Some(id) = pending.pop() {
+        if after.published.contains_key(&id) && resent.insert(id) {
+            pending.extend(after.env.snapshot.foreign_keys_to(id).map(|(child, _)| child.header.id));
+        }
+    }
+    Ok(resent)
 }
 
 /// Returns the columns on which the entries of the unique secondary indexes depend.

@@ -13,8 +13,8 @@ use flotilla_sql_planner::introspection::resolve_type;
 use flotilla_sql_planner::plan::{Expr, ExprKind, Var};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{
-    Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Index, KeyPart, Oid, Relation,
-    StoredExpr, Table, quote_identifier,
+    Check, Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Fragment, Index, KeyPart, Oid,
+    Relation, StoredExpr, Table, quote_identifier,
 };
 use flotilla_sql_types::value::{BaseType, DefaultFormatIn, Type, is_noop_cast, to_text};
 use flotilla_types::Isolation;
@@ -217,6 +217,9 @@ async fn add_column(editor: &mut Editor<'_>, old: &Table, definition: &ColumnDef
         if !value.is_null() {
             let text = to_text(&value, column.ty, &DefaultFormatIn(editor.env()))?;
             editor.edit_table(id, |table| table.columns[position].missing_value = Some(text))?;
+            if column::volatility(&default) == Volatility::Stable && rewrite::records_history(editor, &table) {
+                editor.edit_table(id, |table| table.history.computed_defaults += 1)?;
+            }
         } else if column.not_null {
             rewrite::validate_rows(editor, &table).await?;
         }
@@ -339,6 +342,8 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         // The value for older rows is stored as text, which another type may read differently.
         let changes_missing_value = column.missing_value.is_some() && column.ty.base != ty.base;
         rewrites |= changes_missing_value || !preserves(&conversion, Var(position));
+        // The expression of a generated column may have another result without the old type's rounding.
+        rewrites |= matches!(column.default, Some(ColumnDefault::Generated(_))) && ty != column.ty;
         // Only a rewrite tells a replication stream whether the text of a value has changed.
         let bases = [column.ty.base, ty.base];
         rewrites |= bases[0] != bases[1]
@@ -360,7 +365,19 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         let new = editor.put_table(new);
         let collations =
             |table: &Table| table.columns.iter().map(|it| it.annotations.collation.clone()).collect::<Vec<_>>();
-        if new.checks != old.checks || (!new.checks.is_empty() && collations(&new) != collations(old)) {
+        // The same text calls other operators for another type. A new length or precision does not matter.
+        let is_retyped = |id: ColumnId| {
+            let bases = [old, &new].map(|table| table.column(id).ok().map(|column| column.ty.base));
+            bases[0] != bases[1]
+        };
+        let is_affected = |check: &Check| {
+            check.expr.columns().any(is_retyped)
+                || (check.expr.0.contains(&Fragment::Row) && changed.iter().copied().any(is_retyped))
+        };
+        if new.checks != old.checks
+            || new.checks.iter().any(is_affected)
+            || (!new.checks.is_empty() && collations(&new) != collations(old))
+        {
             rewrite::validate_rows(editor, &new).await?;
         }
         if gains_domain {

@@ -14,7 +14,8 @@ use flotilla_sql_planner::introspection::{check_collation, resolve_type};
 use flotilla_sql_planner::plan::{Expr, ExprKind};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{
-    Check, Column, Descriptor, Domain, Fragment, Header, Oid, Privilege, StoredExpr, Table, TypeDefinition, UserType,
+    Check, Column, ColumnDefault, Descriptor, Domain, Fragment, Header, Index, Oid, Privilege, StoredExpr, Table,
+    TypeDefinition, UserType,
 };
 use flotilla_sql_types::value::{Category, Datum, Type};
 use pg_query::NodeEnum;
@@ -103,10 +104,12 @@ pub(in crate::ddl) async fn alter(editor: &mut Editor<'_>, statement: &AlterDoma
         (DROP_NOT_NULL, _) => domain.not_null = false,
         (SET_NOT_NULL, _) if domain.not_null => return Ok(()),
         (SET_NOT_NULL, _) => {
+            check_not_computed(editor, &header)?;
             validate(editor, header.id, None).await?;
             domain.not_null = true;
         }
         (ADD_CONSTRAINT, Some(NodeEnum::Constraint(constraint))) => {
+            check_not_computed(editor, &header)?;
             let check = new_check(editor, &header, &domain, constraint).await?;
             if check.validated {
                 validate_check(editor, header.id, &domain, &check).await?;
@@ -226,6 +229,30 @@ async fn new_check(editor: &Editor<'_>, header: &Header, domain: &Domain, constr
         no_inherit: false,
         comment: None,
     })
+}
+
+/// Fails if an index or a generated column casts to the domain. With a further constraint, that expression could fail
+/// for a stored row, which then could not be updated or deleted.
+fn check_not_computed(editor: &Editor<'_>, domain: &Header) -> Result<()> {
+    let (domains, snapshot) = (with_derived(editor, domain.id), editor.snapshot());
+    let dependents = domains.keys().flat_map(|domain| snapshot.dependents(*domain));
+    for table in dependents.filter_map(|dependent| snapshot.table(dependent.header().id)) {
+        let generated = table.columns.iter().filter_map(|column| match &column.default {
+            Some(ColumnDefault::Generated(expr)) => Some(expr),
+            _ => None,
+        });
+        let expressions = table.indexes.iter().flat_map(Index::expressions).chain(generated);
+        if expressions.flat_map(StoredExpr::types).any(|id| domains.contains_key(&id)) {
+            let (domain, table) = (&domain.name, &table.header.name);
+            let user = format!("an index or a generated column of table \"{table}\"");
+            return Err(error!(
+                FEATURE_NOT_SUPPORTED,
+                "cannot constrain domain \"{domain}\" because {user} casts to it"
+            )
+            .with_hint("Drop that index or column, and create it again afterwards."));
+        }
+    }
+    Ok(())
 }
 
 async fn validate_check(editor: &Editor<'_>, id: Oid, domain: &Domain, check: &Check) -> Result<()> {

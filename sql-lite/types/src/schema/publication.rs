@@ -47,6 +47,9 @@ pub struct RowHistory {
     pub truncations: u64,
     /// The changes of a column's type that have given a row another value.
     pub conversions: u64,
+    /// The added columns whose default, such as `now()`, would give a subscriber another value.
+    #[serde(default)]
+    pub computed_defaults: u64,
 }
 
 impl Publication {

@@ -46,7 +46,7 @@ const WRITES: [&str; 15] = [
     "SAVEPOINT s; DELETE FROM parent; ROLLBACK TO s",
     "SELECT pg_sleep($ / 300.0)",
 ];
-const SCHEMA_CHANGES: [&str; 18] = [
+const SCHEMA_CHANGES: [&str; 20] = [
     "TRUNCATE loaded",
     "TRUNCATE loaded; INSERT INTO loaded SELECT n, n, $ FROM generate_series(1, 14) n",
     "TRUNCATE child",
@@ -56,6 +56,8 @@ const SCHEMA_CHANGES: [&str; 18] = [
     "ALTER TABLE parent ADD c$ int DEFAULT $",
     "ALTER TABLE child ADD d$ int DEFAULT $",
     "ALTER TABLE child ADD c$ serial",
+    "ALTER TABLE child ADD c$ int DEFAULT length(now()::text) + $",
+    "ALTER TABLE parent ADD c$ int DEFAULT $; UPDATE parent SET u = 13 - u WHERE u < 13",
     "ALTER TABLE loaded ADD c$ serial",
     "ALTER TABLE parent DROP spare",
     "ALTER TABLE child ALTER w TYPE numeric",

@@ -2,12 +2,14 @@
 
 use flotilla_kv::TxnConfig;
 use flotilla_sim::with_stack;
+use flotilla_sql_lite::data_span;
+use flotilla_types::{ConfTarget, StoreId};
 
 use super::consumer::Consumer;
 use super::streams::publishing;
 use crate::backup::continuous::harness::cluster;
 use crate::backup::harness::{BackupCluster, SHORT_GC_TTL};
-use crate::coordination::harness::{GATEWAY, SECOND};
+use crate::coordination::harness::{GATEWAY, HOUR, SECOND};
 
 fn error_as(sim: &mut BackupCluster, user: &str, sql: &str) -> &'static str {
     sim.try_sql(&format!("SET SESSION AUTHORIZATION {user}; {sql}")).expect_err(sql).state.code()
@@ -41,6 +43,11 @@ fn slots_need_a_privilege_belong_to_their_owner_and_are_limited() {
 
         sim.start_log();
         assert_eq!(sim.sql("SELECT slot_name FROM pg_replication_slots ORDER BY 1"), ["a", "s"]);
+        let all = sim.ok(flotilla_system::slots::list(&sim.router(), sim.deadline()));
+        let name = &all.iter().find(|slot| slot.client.is_none()).unwrap().name;
+        for call in [format!("drop_replication_slot('{name}')"), format!("replication_slot_advance('{name}', '1/1')")] {
+            assert!(["42704", "42602"].contains(&error_as(&mut sim, "root", &format!("SELECT pg_{call}"))), "{call}");
+        }
     });
 }
 
@@ -115,6 +122,49 @@ fn slot_keeps_its_changes_until_it_lags_too_far() {
         sim.wait_until(|sim| sim.protections().is_empty());
         consumer.connect(&mut sim, 3);
         assert!(consumer.await_error(&mut sim).message.contains("can no longer get changes"));
+    });
+}
+
+#[test]
+fn unavailable_range_keeps_no_protection_from_moving() {
+    with_stack(|| {
+        let (mut sim, mut consumer) = publishing(None);
+        sim.sql("CREATE TABLE other (id int PRIMARY KEY); ALTER TABLE other SPLIT AT VALUES (5)");
+        let id = sim.sql("SELECT 'other'::regclass::oid")[0].parse::<u32>().unwrap();
+        let (router, key) = (sim.router(), data_span(&[id + 100]).start);
+        sim.wait_until(|sim| sim.transfer(&key, 3));
+        let target = ConfTarget { voters: [StoreId(3)].into_iter().collect(), learners: Default::default() };
+        sim.ok(router.change_replicas(&key, target, sim.deadline()));
+        sim.kill(3, HOUR);
+        Consumer::new(&mut sim, "z", "root");
+        sim.advance(300 * SECOND);
+        consumer.catch_up(&mut sim);
+        let mut owners = sim.protections();
+        owners.sort();
+        // A protection that is being moved exists twice.
+        assert!(owners.len() <= 3 && owners.last().unwrap() == "slot z", "{owners:?}");
+    });
+}
+
+#[test]
+fn leader_that_is_out_of_service_and_has_no_successor_serves_stored_changes() {
+    with_stack(|| {
+        let (mut sim, mut consumer) = publishing(None);
+        consumer.disconnect();
+        sim.sql("ALTER TABLE t SPLIT AT VALUES (2)");
+        let id = sim.sql("SELECT 't'::regclass::oid")[0].parse::<u32>().unwrap();
+        let (router, key) = (sim.router(), data_span(&[id + 100]).start);
+        sim.wait_until(|sim| sim.transfer(&key, 3));
+        let target = ConfTarget { voters: [StoreId(3)].into_iter().collect(), learners: Default::default() };
+        sim.ok(router.change_replicas(&key, target, sim.deadline()));
+        sim.starve(3, SECOND / 50, 3 * SECOND / 10);
+        sim.wait_until(|sim| {
+            sim.sql("UPDATE t SET v = v + 1 WHERE id = 3");
+            sim.health(3).is_out_of_service
+        });
+        consumer.connect(&mut sim, 1);
+        consumer.catch_up(&mut sim);
+        assert!(sim.health(3).is_out_of_service);
     });
 }
 

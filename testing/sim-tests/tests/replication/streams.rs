@@ -79,6 +79,8 @@ fn schema_changes_send_only_what_they_change() {
             ("ALTER TABLE t ALTER v TYPE numeric; DELETE FROM t WHERE id = 1", "D"),
             ("ALTER TABLE t ADD w int DEFAULT 5", "UUU"),
             ("ALTER TABLE t REPLICA IDENTITY FULL, ADD w int DEFAULT 5", "UUU"),
+            ("ALTER TABLE t ADD w int DEFAULT 5; UPDATE t SET v = 1 WHERE id = 1; DELETE FROM t WHERE id = 2", "DUU"),
+            ("ALTER TABLE t ADD w int DEFAULT 5; UPDATE t SET u = 4 - u; INSERT INTO t VALUES (4, 4)", "DDUIII"),
             ("ALTER TABLE t ADD w serial UNIQUE", "DDDIII"),
             ("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD w serial PRIMARY KEY", "TIII"),
             ("UPDATE t SET u = 4 - u; ALTER TABLE t DROP CONSTRAINT t_u_key", "DDUII"),
@@ -88,6 +90,62 @@ fn schema_changes_send_only_what_they_change() {
             assert_eq!(publish(None, &[sql]), expected, "{sql}");
         }
     });
+}
+
+#[test]
+fn table_without_a_key_is_sent_again_with_those_that_refer_to_it() {
+    const SCHEMA: &str = "CREATE TABLE bag (code int NOT NULL UNIQUE); ALTER TABLE bag REPLICA IDENTITY FULL;
+        CREATE TABLE child (id int PRIMARY KEY, code int REFERENCES bag (code));
+        INSERT INTO bag VALUES (1), (2); INSERT INTO child VALUES (1, 1); ALTER PUBLICATION p ADD TABLE bag, child";
+    with_stack(|| {
+        for (sql, expected) in [
+            ("ALTER TABLE bag ADD id serial PRIMARY KEY", "III TIII"),
+            ("ALTER TABLE bag ADD at text DEFAULT current_user", "III TIII"),
+            ("ALTER TABLE bag ADD d7 int DEFAULT 7", "III"),
+        ] {
+            assert_eq!(publish(None, &[SCHEMA, sql]), expected, "{sql}");
+        }
+    });
+}
+
+#[test]
+fn rewrite_sends_its_deletions_under_the_new_names() {
+    with_stack(|| {
+        let (mut sim, mut consumer) = publishing(None);
+        sim.sql("ALTER TABLE t RENAME v TO x; ALTER TABLE t ALTER x TYPE text; DELETE FROM t WHERE id = 1");
+        consumer.catch_up(&mut sim);
+        let (_, _, relation) = consumer.received.lock().transactions.pop_first().unwrap().1.remove(0);
+        assert_eq!(relation.unwrap().columns[2].name, "x");
+    });
+}
+
+#[test]
+fn conversion_of_a_generated_column_does_not_end_the_stream() {
+    with_stack(|| {
+        let add = "ALTER TABLE t ADD computed numeric GENERATED ALWAYS AS (v + 1) STORED";
+        assert_eq!(publish(None, &[add, "ALTER TABLE t ALTER computed TYPE numeric(9, 2)", "DELETE FROM t"]), "DDD");
+    });
+}
+
+#[test]
+fn dropped_publication_ends_the_stream_after_all_earlier_changes() {
+    for is_connected in [true, false] {
+        with_stack(move || {
+            let (mut sim, mut consumer) = publishing(None);
+            if !is_connected {
+                consumer.disconnect();
+            }
+            sim.sql("DELETE FROM t");
+            sim.advance(SECOND / 100);
+            sim.sql("DROP PUBLICATION p");
+            if !is_connected {
+                sim.advance(5 * SECOND);
+                consumer.connect(&mut sim, 2);
+            }
+            assert_eq!(consumer.await_error(&mut sim).state.code(), "55000");
+            assert_eq!(kinds(&consumer), "DDD");
+        });
+    }
 }
 
 #[test]

@@ -227,3 +227,27 @@ fn read_only_database_rejects_the_writes_of_open_sessions_until_it_is_reset() {
         [&open, &new].into_iter().for_each(|session| drop(sql.run(session, "DELETE FROM t")));
     });
 }
+
+#[test]
+fn table_that_is_created_while_its_database_becomes_read_only_takes_no_later_write() {
+    const ALTER: &str = "ALTER DATABASE flotilla SET flotilla.read_only = on";
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let (admin, creator, writer) = (sql.connect(1), sql.connect(2), sql.connect(3));
+        sql.run(&admin, "CREATE TABLE t (id int PRIMARY KEY); SET flotilla.read_only = off");
+        sql.run(&creator, "BEGIN; CREATE TABLE n AS SELECT 1");
+        sql.run(&admin, ALTER);
+        assert_eq!(sql.error(&creator, "COMMIT"), "40001");
+
+        sql.run(&admin, "ALTER DATABASE flotilla RESET flotilla.read_only");
+        sql.run(&writer, "BEGIN; INSERT INTO t VALUES (1)");
+        let alter = sql.start_and_pause(&admin, ALTER);
+        sql.run(&creator, "CREATE TABLE n (id int PRIMARY KEY)");
+        sql.run(&creator, "BEGIN; INSERT INTO n VALUES (1)");
+        sql.run(&writer, "COMMIT");
+        sql.cluster.run_for(Duration::from_secs(5));
+        assert!(!alter.is_complete());
+        sql.run(&creator, "COMMIT");
+        sql.wait(&alter).unwrap();
+    });
+}
