@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_sql_functions::context::Environment;
+use flotilla_sql_types::codec::storage_span;
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::schema::{ForeignKey, Oid, ReferentialAction, Table};
 use flotilla_sql_types::value::Datum;
@@ -180,7 +181,10 @@ async fn check_orphans(
 ) -> Result<()> {
     let Some(&first) = missing.first() else { return Ok(()) };
     // Usually the child that caused the check is still there, which saves a search that may read the whole table.
+    // The transaction may have given the table new storage since a check was deferred.
+    let rows = storage_span(reference.child.header.id, reference.child.primary_index().storage);
     if let Some([Datum::Bytes(key)]) = chunk.events.get(first).map(Vec::as_slice)
+        && rows.contains(&Key::new(key.to_vec()))
         && reference.refers_to(Key::new(key.to_vec()), first, None, context).await?
     {
         return Err(reference.missing_parent(first, &context.env));
