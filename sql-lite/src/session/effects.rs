@@ -11,7 +11,7 @@ use flotilla_sql_planner::introspection::VirtualTable;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{Oid, Privilege, Relation, Sequence, Table};
 use flotilla_sql_types::value::{BaseType, Datum, system};
-use flotilla_system::auth::SIGNAL_BACKEND;
+use flotilla_system::auth::{ADMIN, SIGNAL_BACKEND};
 use flotilla_types::Key;
 use futures::future::BoxFuture;
 
@@ -88,6 +88,13 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
         }
         (Effect::SetVal, [id, value, rest @ ..]) => {
             let sequence = find_sequence(id, &[Privilege::Update], env)?;
+            // A restore gives a table to `admin` if its owner is missing, who may have written this call.
+            if env.is_for_other_role() && *env.user == *ADMIN {
+                return Err(error!(
+                    INSUFFICIENT_PRIVILEGE,
+                    "a referential action of role {ADMIN} cannot call setval()"
+                ));
+            }
             check_may_advance(sequence, "setval()", env)?;
             context.catalog.use_relation(sequence.header.id, false).await?;
             let (is_called, txn) = (rest.first().is_none_or(Datum::is_true), context.txn());
@@ -159,6 +166,8 @@ const fn changes_session(effect: Effect) -> bool {
     matches!(
         effect,
         Effect::SetConfig
+            | Effect::CancelBackend
+            | Effect::TerminateBackend
             | Effect::AdvisoryLock { transactional: false, .. }
             | Effect::AdvisoryUnlock { .. }
             | Effect::AdvisoryUnlockAll

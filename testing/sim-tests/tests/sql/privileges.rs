@@ -153,6 +153,13 @@ fn a_referential_action_runs_as_the_owner_of_the_child() {
             sql.run(&ann, &format!("ALTER TABLE c ALTER k SET DEFAULT {default}"));
             assert_eq!(sql.error(&root, "DELETE FROM t WHERE k = 1"), "42501", "{default}");
         }
+        // A restore makes `admin` the owner of a table whose owner is missing.
+        sql.run(&root, "ALTER TABLE c OWNER TO admin; GRANT SELECT, DELETE ON t TO ann");
+        for default in ["setval('guarded', 2)".to_owned(), format!("pg_terminate_backend({root_pid})::int + 1")] {
+            sql.run(&root, &format!("ALTER TABLE c ALTER k SET DEFAULT {default}"));
+            assert_eq!(sql.error(&ann, "DELETE FROM t WHERE k = 1"), "42501", "{default}");
+        }
+        sql.run(&root, "ALTER TABLE c OWNER TO ann");
         let users = "CASE WHEN current_user = 'ann' AND session_user = 'root' THEN 3 ELSE 2 END";
         sql.run(&ann, &format!("ALTER TABLE c ALTER k SET DEFAULT {users}"));
         assert_eq!(sql.run(&root, "DELETE FROM t WHERE k = 1; TABLE c"), ["3"]);
