@@ -253,7 +253,8 @@ pub(crate) fn system_policy(default: &Policy, stores: &[&Location]) -> Policy {
 ///
 /// # Errors
 /// Returns the reason if a policy would become impossible, or its ranges would survive a smaller failure than now.
-pub fn check_decommission(config: &Config, leaving: &[StoreId]) -> Result<(), String> {
+/// `may_shrink` allows a home with five voters to go to three, which the placement driver of 0.1 does not know.
+pub fn check_decommission(config: &Config, leaving: &[StoreId], may_shrink: bool) -> Result<(), String> {
     // Count the leaving stores as present even if they are already marked, so that a repeated check gives one result.
     let mut members = config.members.clone();
     for member in members.iter_mut().filter(|member| leaving.contains(&member.store)) {
@@ -267,7 +268,8 @@ pub fn check_decommission(config: &Config, leaving: &[StoreId]) -> Result<(), St
         policies.push((format!("the policy of {}", entry.span), entry.policy.clone(), entry.policy.clone()));
     }
     for (policy, first, _) in config.derived.summary() {
-        policies.push((format!("the SQL locality of {first}"), policy.sized_on(&before), policy.sized_on(&after)));
+        let remaining = if may_shrink { &after } else { &before };
+        policies.push((format!("the SQL locality of {first}"), policy.sized_on(&before), policy.sized_on(remaining)));
     }
     policies.push(("the system ranges".to_owned(), system_policy(default, &before), system_policy(default, &after)));
     for (name, policy_before, policy_after) in policies {
@@ -412,7 +414,7 @@ mod tests {
     fn decommission_must_not_lower_fault_tolerance() {
         let check = |localities: &[&str], leaving: &[u64]| {
             let config = Config { members: members(localities), ..Config::default() };
-            check_decommission(&config, &leaving.iter().copied().map(StoreId).collect::<Vec<_>>())
+            check_decommission(&config, &leaving.iter().copied().map(StoreId).collect::<Vec<_>>(), true)
         };
         assert_eq!(check(&NINE, &[1, 2]), Ok(()));
         assert_eq!(check(&[""; 5], &[5]), Ok(()));
@@ -420,7 +422,7 @@ mod tests {
         assert!(check(&[""; 3], &[3]).unwrap_err().contains("3 replicas need 3 nodes"));
         let mut config = Config { members: members(&[""; 4]), ..Config::default() };
         config.members[0].membership = Membership::Decommissioning { forced: false };
-        assert_eq!(check_decommission(&config, &[StoreId(1)]), Ok(()));
-        assert!(check_decommission(&config, &[StoreId(2)]).is_err(), "another node is leaving already");
+        assert_eq!(check_decommission(&config, &[StoreId(1)], true), Ok(()));
+        assert!(check_decommission(&config, &[StoreId(2)], true).is_err(), "another node is leaving already");
     }
 }

@@ -33,15 +33,12 @@ pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Con
         let others = range.stores().filter(|store| !voters.contains(store));
         return Ok(ConfTarget { learners: others.collect(), voters: voters.into_iter().collect() });
     }
-    if range.stores().any(|store| range.is_unhealthy_on(store)) {
-        // An unhealthy replica does not help the quorum, so nothing is lost by removing it first. Its store is then a
-        // candidate for the replacement, and may be the only one.
-        let healthy = |stores: StoreList| stores.into_iter().filter(|store| !range.is_unhealthy_on(*store)).collect();
-        return Ok(ConfTarget { voters: healthy(voters), learners: healthy(learners) });
-    }
     let priority = if reason == Reason::Diversity { Priority::Balance } else { Priority::Repair };
     let is_optional = matches!(reason, Reason::Diversity | Reason::LowDiskSpace);
     let planner = Planner { cx, view: cx.view, slot, range, rules: cx.view.rules(range), priority, is_optional };
+    if range.stores().any(|store| range.is_unhealthy_on(store)) {
+        return planner.remove_unhealthy(voters, learners);
+    }
     if reason == Reason::LowDiskSpace {
         return planner.shed(&voters);
     }
@@ -126,6 +123,23 @@ impl Planner<'_> {
     fn fullness(&self, store: StoreId) -> u64 {
         // Positive floats are ordered like their bits.
         ((self.view.tallies.get(store).replicas(None) + 1.0) / self.store(store).replica_weight()).to_bits()
+    }
+
+    /// An unhealthy replica is removed first. Its store is then a candidate for the replacement, and may be the only
+    /// one. If there is none, a replica that only has a damaged file stays, because it still votes.
+    fn remove_unhealthy(&self, mut voters: StoreList, mut learners: StoreList) -> Result<ConfTarget, Obstacle> {
+        let healthy: StoreList = self.range.stores().filter(|store| !self.range.is_unhealthy_on(*store)).collect();
+        let has_candidate = self.candidates(&healthy).next().is_some();
+        let stays = |store: &mut StoreId| {
+            healthy.contains(store)
+                || (!has_candidate && self.store(*store).health.is_damaged && !self.store(*store).is_leaving())
+        };
+        voters.retain(stays);
+        learners.retain(stays);
+        if voters.len() + learners.len() == self.range.stores().count() {
+            return Err(Obstacle::NoStore);
+        }
+        Ok(target(voters, learners))
     }
 
     fn next_voters(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
@@ -354,8 +368,16 @@ impl Planner<'_> {
                 matches!(store.state, StoreState::Up | StoreState::Slow)
             };
             let is_admitted = self.rules.policy.admits(&store.location.locality);
-            is_usable && is_admitted && !excluded.contains(&store.id) && self.has_room(store)
+            is_usable && is_admitted && !excluded.contains(&store.id) && self.has_room(store) && self.may_risk(store)
         })
+    }
+
+    /// A new replica can meet a damaged block, which stops its node. That is acceptable only if all others are intact.
+    fn may_risk(&self, store: &Store) -> bool {
+        let is_intact = |other: &Store| {
+            other.membership == Membership::Removed || (other.state.is_live() && !other.health.is_damaged)
+        };
+        !store.health.is_damaged || self.view.stores.iter().all(|other| other.id == store.id || is_intact(other))
     }
 
     fn has_room(&self, store: &Store) -> bool {

@@ -121,7 +121,7 @@ impl Store {
 
     /// Returns whether the store may receive replicas and leaders for the sake of balance.
     pub(crate) fn is_balance_target(&self) -> bool {
-        self.state == StoreState::Up && self.is_stable
+        self.state == StoreState::Up && self.is_stable && !self.health.is_damaged
     }
 
     pub(crate) fn leader_weight(&self) -> f64 {

@@ -190,6 +190,25 @@ fn unhealthy_replica_is_replaced_even_on_the_same_store() {
 }
 
 #[test]
+fn damaged_store_gets_a_replica_only_if_no_other_can_and_all_others_are_intact() {
+    // The number of stores, whether a second one is damaged, and whether the replica stays, is renewed or moves.
+    for (stores, has_second, expected) in [(3, false, Some(true)), (3, true, Some(false)), (4, false, None)] {
+        let mut scenario = Scenario::balanced(&vec![""; stores], 1);
+        let range = scenario.ranges().next().unwrap().clone();
+        let followers: Vec<_> = range.descriptor.replicas.iter().filter(|it| it.store != range.leader).collect();
+        for follower in &followers[..=usize::from(has_second)] {
+            scenario.cluster.edit_store(follower.store, |store| store.health.is_damaged = true);
+        }
+        scenario.run(minutes(1));
+        scenario.edit_ranges(|_, range| range.unhealthy = vec![followers[0].replica]);
+        scenario.run(minutes(5));
+        let range = scenario.ranges().next().unwrap();
+        let is_renewed = range.descriptor.on_store(followers[0].store).map(|it| it.replica > followers[0].replica);
+        assert_eq!((range.voters().count(), is_renewed), (3, expected), "{stores} stores");
+    }
+}
+
+#[test]
 fn leaders_of_ranges_without_quorum_are_not_balanced() {
     let mut scenario = Scenario::new(&[""; 5], 20, 1);
     scenario

@@ -203,7 +203,8 @@ fn a_home_that_survives_a_region_has_five_voters_only_if_no_region_holds_three()
     scenario.set_up(&more_in_a, false);
     assert_voters(&mut scenario, "aabbc");
     scenario.set_up(&more_in_a, true);
-    assert_eq!(check_decommission(scenario.cluster.config(), &[second_in_b]), Ok(()));
+    assert_eq!(check_decommission(scenario.cluster.config(), &[second_in_b], true), Ok(()));
+    assert!(check_decommission(scenario.cluster.config(), &[second_in_b], false).is_err());
     // While the only node of a region is down, three live voters would be in two regions.
     let only_in_c = scenario.stores_in("region=c");
     assert_voters(&mut scenario, "aabbc");

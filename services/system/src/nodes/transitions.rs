@@ -8,7 +8,7 @@ use flotilla_placement::{
     ClusterSnapshot, Config, Member, Membership, StoreState, check_decommission, ranges_without_other_leader,
     ranges_without_quorum,
 };
-use flotilla_types::{Key, KeySpan, RangeId, StoreId, Timestamp};
+use flotilla_types::{ClusterVersion, Key, KeySpan, RangeId, StoreId, Timestamp};
 
 use super::jobs::{DECOMMISSION, DRAIN, Payload};
 use super::progress::some_ranges;
@@ -156,7 +156,7 @@ impl Nodes {
                 changes.push(NodeChange { store, membership, job: Some(job) });
             }
             // A refusal rolls back the writes above.
-            check_leaving(&config, &leaving, check)?;
+            check_leaving(&config, &leaving, check, self.router.cluster_version())?;
             Ok(changes)
         })
         .await
@@ -359,7 +359,12 @@ fn check_drain(snapshot: &ClusterSnapshot, record: &Memberships, store: StoreId)
 }
 
 /// Checks that the nodes in `leaving` may start decommissioning, given the memberships before the request.
-fn check_leaving(config: &Config, leaving: &[StoreId], check: Check<'_>) -> Result<(), SystemError> {
+fn check_leaving(
+    config: &Config,
+    leaving: &[StoreId],
+    check: Check<'_>,
+    version: ClusterVersion,
+) -> Result<(), SystemError> {
     if leaving.is_empty() {
         return Ok(());
     }
@@ -377,7 +382,7 @@ fn check_leaving(config: &Config, leaving: &[StoreId], check: Check<'_>) -> Resu
     let mut config = config.clone();
     let is_dead = |id| snapshot.stores.iter().any(|store| store.store == id && store.state == StoreState::Dead);
     config.members.retain(|member| leaving.contains(&member.store) || !is_dead(member.store));
-    check_decommission(&config, leaving)
+    check_decommission(&config, leaving, version >= ClusterVersion::V0_2)
         .map_err(|why| refuse(format!("{why}; add a node first, or use --force to accept this")))?;
     let stuck: BTreeSet<RangeId> = leaving.iter().flat_map(|store| ranges_without_quorum(snapshot, *store)).collect();
     if stuck.is_empty() {
