@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::Policy;
-use flotilla_sql_exec::catalog::{LockMode, RowUse};
 use flotilla_sql_exec::exec::Execution;
 use flotilla_sql_functions::parse::{Ast, Extension};
 use flotilla_sql_planner::bind::{bind_standalone, bind_table};
 use flotilla_sql_types::codec::{IndexCodec, check_entry_size, display_key, in_region, relation_span, storage_span};
 use flotilla_sql_types::error::{Notice, Result, Severity, SqlError, error};
-use flotilla_sql_types::schema::{Descriptor, IndexState, Privilege, Relation, Table};
+use flotilla_sql_types::schema::{Descriptor, Privilege, Relation, Table};
 use flotilla_sql_types::value::{Datum, Type, cast, from_text};
 use flotilla_system::auth::{ADMIN, MONITOR};
 use flotilla_system::policies::{self, SetError};
@@ -24,7 +23,7 @@ use serde_json::{Map, Value};
 
 use super::editor::Editor;
 use super::jobs::garbage;
-use super::{analyze, database, scan, table, tree};
+use super::{analyze, database, table, tree};
 
 /// Maximum number of ranges whose leaseholders `SHOW RANGES` looks up at a time, and the time limit for each.
 const LOOKUPS_MAX: usize = 64;
@@ -99,7 +98,7 @@ pub(super) async fn execute(editor: &mut Editor<'_>, statement: &Extension) -> R
         Extension::InjectStatistics { table, json } => {
             analyze::inject(editor, table, json).await.map(|()| "ALTER TABLE")
         }
-        Extension::CheckTable(name) => check_table(editor, name).await.map(|()| "CHECK TABLE"),
+        Extension::CheckTable(name) => table::check_table(editor, name).await.map(|()| "CHECK TABLE"),
         Extension::ShowRegions => database::show::regions(editor).await.map(|()| "SHOW"),
         Extension::ShowPlacement => database::show::placement(editor).await.map(|()| "SHOW"),
         Extension::ShowJobs => show_jobs(editor).await.map(|()| "SHOW"),
@@ -319,25 +318,6 @@ fn with_fields(policy: &Policy, fields: &Map<String, Value>) -> Result<Policy> {
 fn invalid_policy(reason: impl std::fmt::Display) -> SqlError {
     error!(INVALID_PARAMETER_VALUE, "invalid placement policy: {reason}")
         .with_hint("A policy is a JSON object, such as '{\"replicas\": 5, \"allow\": [\"region=eu\"]}'.")
-}
-
-async fn check_table(editor: &mut Editor<'_>, name: &RangeVar) -> Result<()> {
-    let table = editor.named_table(name)?;
-    editor.check_privilege(table.header.id, Privilege::Select)?;
-    let (id, catalog) = (table.header.id, &editor.context.catalog);
-    catalog.use_for_statement(id, LockMode::AccessShare).await?;
-    // Only the indexes that the snapshot has can be compared.
-    let table = catalog.prepare_use(id, RowUse::Read).await?.unwrap_or(table);
-    let target = bind_table(&table, editor.env())?;
-    let is_checked = |at: &usize| table.indexes[*at].state == IndexState::Public && !table.indexes[*at].name.is_empty();
-    let positions: Vec<usize> = (0..table.indexes.len()).filter(is_checked).collect();
-    let results = scan::compare_indexes(editor.txn(), &target, &positions, editor.env()).await?;
-    for position in positions {
-        let counts = [results[position].entries, results[position].missing, results[position].dangling];
-        let name = Datum::text(&*table.indexes[position].name);
-        editor.result.rows.push([name].into_iter().chain(counts.map(Datum::from)).collect());
-    }
-    Ok(())
 }
 
 /// Lists the unfinished jobs and the latest finished ones. A user who may not monitor the cluster sees only their own.

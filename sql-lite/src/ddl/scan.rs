@@ -46,18 +46,22 @@ impl RowBuffer {
         Self::new(table, &|column| table.covers(index, column.id) || computed.contains(&column.id), env)
     }
 
-    /// Creates a buffer for all columns except the arrays and `jsonb` values that no index uses, which may not fit in
-    /// memory together. Also returns the positions of those, for a [`FieldReader`].
-    pub(super) fn for_table(table: &Table, env: &Environment) -> Result<(Self, Vec<usize>)> {
-        let (codec, mut indexed) = (IndexCodec::new(table, table.primary_index()), BTreeSet::<ColumnId>::new());
+    /// Creates a buffer for all columns except the arrays and `jsonb` values that are neither `needed` nor used by an
+    /// index, which may not fit in memory together. Also returns the positions of those, for a [`FieldReader`].
+    pub(super) fn for_table(
+        table: &Table,
+        mut needed: BTreeSet<ColumnId>,
+        env: &Environment,
+    ) -> Result<(Self, Vec<usize>)> {
+        let codec = IndexCodec::new(table, table.primary_index());
         for index in &table.indexes {
-            indexed.extend(index.key_columns().chain(index.include.iter().copied()));
-            indexed.extend(index.expressions().flat_map(|expr| expr.columns()));
+            needed.extend(index.key_columns().chain(index.include.iter().copied()));
+            needed.extend(index.expressions().flat_map(|expr| expr.columns()));
         }
         // The decoder parses the default of an added column once, but a `FieldReader` does so for each row.
         let has_small_default = |column: &Column| column.missing_value.as_ref().is_some_and(|it| it.len() <= 16 << 10);
         let is_buffered =
-            |column: &Column| !codec.may_expand(column) || indexed.contains(&column.id) || has_small_default(column);
+            |column: &Column| !codec.may_expand(column) || needed.contains(&column.id) || has_small_default(column);
         let others = (0..table.columns.len()).filter(|at| !is_buffered(&table.columns[*at])).collect();
         Ok((Self::new(table, &is_buffered, env)?, others))
     }
@@ -217,12 +221,22 @@ impl RegionlessKeys {
     }
 }
 
+/// Sees the rows that [`compare_indexes`] reads.
+pub(super) trait RowInspector: Send {
+    /// Returns the columns that [`Self::inspect_row`] needs. The others may be NULL there.
+    fn columns(&self) -> BTreeSet<ColumnId>;
+    fn inspect_row(&mut self, row: &[Datum]) -> Result<()>;
+    /// Sees the value of the column at `position`. Large defaults of columns that were added later are left out.
+    fn inspect_value(&mut self, position: usize, value: &Datum) -> Result<()>;
+}
+
 /// Compares the indexes at `positions` with the rows, which it reads once. The result has an element for each index of
 /// the table. The entries that the rows need are sorted, and merged with those that exist.
 pub(super) async fn compare_indexes(
     txn: &Transaction,
     target: &BoundTable,
     positions: &[usize],
+    inspector: &mut dyn RowInspector,
     env: &Environment,
 ) -> Result<Vec<Comparison>> {
     let table = &*target.table;
@@ -230,16 +244,23 @@ pub(super) async fn compare_indexes(
     let mut secondary: Vec<usize> = positions.iter().copied().filter(|position| *position > 0).collect();
     secondary.sort_by_key(|position| table.indexes[*position].storage);
     let (progress, mut entry) = (Progress::new("CHECK TABLE", table.header.id), EntryBuffer::default());
-    let (buffer, unbuffered) = RowBuffer::for_table(table, env)?;
+    let (buffer, unbuffered) = RowBuffer::for_table(table, inspector.columns(), env)?;
+    let buffered = buffer.positions.clone();
     let mut scan = Scan::new(txn, table, buffer, progress, env);
     let mut regionless = RegionlessKeys::new(table, 0, env);
     while let Some((key, value)) = scan.entries.next().await? {
         let (row, mut fields) = (scan.buffer.decode(&key, &value, env)?, FieldReader::new(&value)?);
         for position in &unbuffered {
             // Decoding a value shows whether it is corrupt.
-            let datum = fields.stored_value(&table.columns[*position], &env.statement_memory)?;
-            env.add_work(datum.as_ref().map_or(0, Datum::work_steps))?;
+            let column = &table.columns[*position];
+            let stored = fields.stored_value(column, &env.statement_memory)?;
+            if let Some(datum) = stored.or_else(|| column.missing_value.is_none().then_some(Datum::Null)) {
+                env.add_work(datum.work_steps())?;
+                inspector.inspect_value(*position, &datum)?;
+            }
         }
+        buffered.iter().try_for_each(|position| inspector.inspect_value(*position, &row[*position]))?;
+        inspector.inspect_row(row)?;
         regionless.add(&key).await?;
         // The encoding of a row depends on the columns that the table had when it was written, but not its key.
         let is_wrong = i64::from(IndexCodec::new(table, table.primary_index()).row_key(row)? != key);

@@ -147,7 +147,15 @@ impl Binder<'_> {
     pub(super) fn domain(&mut self, used: DomainUse) -> Result<Arc<BoundDomain>> {
         // The deparser evaluates nothing, and a view must stay dumpable if a domain in it becomes too deep.
         if self.trace.is_some() {
-            return Ok(Arc::new(BoundDomain { used, base: None, not_null: false, checks: Vec::new(), depth: 0 }));
+            let (not_null, is_invariant) = (false, false);
+            return Ok(Arc::new(BoundDomain {
+                used,
+                base: None,
+                not_null,
+                checks: Vec::new(),
+                is_invariant,
+                depth: 0,
+            }));
         }
         if let Some(bound) = self.types.domains.get(&used) {
             return Ok(Arc::clone(bound));
@@ -187,6 +195,9 @@ impl Binder<'_> {
         for (_, check) in &checks {
             depth = depth.max(self.limits.check_depth(crate::plan::Node::Expr(check))?);
         }
-        Ok(BoundDomain { used, base, not_null: domain.not_null, checks, depth: depth + 1 })
+        let is_invariant = base.as_ref().is_none_or(|base| base.is_invariant)
+            && domain.checks.iter().all(|check| check.validated)
+            && checks.iter().all(|(_, check)| crate::plan::Node::Expr(check).is_free_of_effects());
+        Ok(BoundDomain { used, base, not_null: domain.not_null, checks, is_invariant, depth: depth + 1 })
     }
 }

@@ -18,6 +18,8 @@ pub struct BoundDomain {
     pub(crate) not_null: bool,
     /// The checks in the order of their names, in which PostgreSQL applies them. The value is `Var(0)`.
     pub(crate) checks: Vec<(String, Expr)>,
+    /// Whether no check is `NOT VALID` or volatile, also among those of `base`.
+    pub(crate) is_invariant: bool,
     /// The number of levels through which [`Self::check`] can recurse, including those of other domains.
     pub(crate) depth: usize,
 }
@@ -33,6 +35,11 @@ impl BoundDomain {
     /// Fails with SQLSTATE 23502 or 23514 if `value`, which has the underlying type, violates a constraint.
     pub fn check(&self, value: &Datum, env: &Environment) -> Result<()> {
         self.check_for(self.used.id, value, env)
+    }
+
+    /// Returns whether all stored values should pass [`Self::check`], and whether that has no side effects.
+    pub const fn holds_for_stored_values(&self) -> bool {
+        self.is_invariant
     }
 
     /// Like [`Self::check`], on behalf of the domain `reported`, which an error names.

@@ -34,7 +34,7 @@ use flotilla_sql_types::value::Type;
 pub(crate) use self::branches::INDEXED_BRANCHES_MIN;
 use self::derived::{Derived, Uses};
 pub use self::display::*;
-pub(crate) use self::domain::BoundDomain;
+pub use self::domain::BoundDomain;
 pub use self::eval::*;
 pub use self::expr::*;
 pub use self::in_list::InLists;

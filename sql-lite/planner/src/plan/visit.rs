@@ -309,6 +309,14 @@ impl<'a> Node<'a> {
         self.descendants().map(Self::own_volatility).fold(Volatility::Immutable, Ord::max)
     }
 
+    /// Returns whether nothing at or below this node is volatile, or can be through the checks of a domain.
+    pub fn is_free_of_effects(self) -> bool {
+        self.descendants().all(|node| match node {
+            Self::Expr(Expr { kind: ExprKind::Domain { domain, .. }, .. }) => domain.is_invariant,
+            _ => node.own_volatility() < Volatility::Volatile,
+        })
+    }
+
     /// Returns the volatility of this node without those below it.
     pub fn own_volatility(self) -> Volatility {
         match self {

@@ -1,5 +1,6 @@
 //! Computes the statistics of a table in one pass over its rows.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,7 +104,7 @@ impl<'a> Analysis<'a> {
             }
             indexes.push(IndexSummary { position, entries: 0, keys });
         }
-        let (buffer, unbuffered) = RowBuffer::for_table(table, env)?;
+        let (buffer, unbuffered) = RowBuffer::for_table(table, BTreeSet::new(), env)?;
         Ok(Self {
             env,
             target: bind_table(table, env)?,

@@ -5,6 +5,7 @@
 
 mod alter;
 mod annotations;
+mod check;
 mod column;
 mod constraint;
 mod create;
@@ -17,6 +18,7 @@ mod parameters;
 mod rewrite;
 
 pub(super) use self::alter::alter;
+pub(super) use self::check::check_table;
 pub(super) use self::column::{bind_assignment, check_column_name, position};
 pub(super) use self::constraint::drop_primary_key;
 pub(super) use self::create::{bind_query, create, create_as, select_into};

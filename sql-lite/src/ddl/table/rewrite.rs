@@ -16,7 +16,9 @@ use flotilla_sql_functions::context::{Environment, Progress};
 use flotilla_sql_planner::bind::bind_table;
 use flotilla_sql_planner::plan::{BoundTable, Expr};
 use flotilla_sql_types::error::{Result, error};
-use flotilla_sql_types::schema::{Column, ColumnId, ForeignKey, Fragment, Index, IndexState, Oid, Table};
+use flotilla_sql_types::schema::{
+    Column, ColumnDefault, ColumnId, ForeignKey, Fragment, Index, IndexState, Oid, Table,
+};
 use flotilla_sql_types::value::{Datum, Type, to_text};
 use flotilla_types::ClusterVersion;
 
@@ -138,15 +140,25 @@ pub(super) async fn validate_foreign_key(editor: &Editor<'_>, table: &Arc<Table>
 }
 
 async fn check_parents(editor: &Editor<'_>, table: &Arc<Table>, key: &ForeignKey) -> Result<()> {
+    scan_for_parents(editor, table, key, Progress::new("ALTER TABLE", table.header.id)).await?.finish().await
+}
+
+/// Returns a check of the foreign key `key`, to which all rows have been added.
+pub(super) async fn scan_for_parents<'a>(
+    editor: &'a Editor<'_>,
+    table: &Arc<Table>,
+    key: &ForeignKey,
+    progress: Progress,
+) -> Result<ParentCheck<'a>> {
     // A wait for the parent's lock moves the snapshot, which is harmless only before the first row.
     editor.context.catalog.use_relation(key.referenced_table, false).await?;
     let mut check = ParentCheck::new(table, key, &editor.context)?;
-    let mut scan = scan_columns(editor, table, &|column| key.columns.contains(&column.id))?;
+    let buffer = RowBuffer::new(table, &|column| key.columns.contains(&column.id), editor.env())?;
+    let mut scan = Scan::new(editor.txn(), table, buffer, progress, editor.env());
     while let Some((_, row)) = scan.next().await? {
         check.add(row).await?;
     }
-    drop(scan);
-    check.finish().await
+    Ok(check)
 }
 
 /// Adds a secondary index to table `id` and backfills it. `index` must have a newly allocated storage id.
@@ -203,7 +215,9 @@ pub(super) async fn rewrite(
     let (sources, mut scan) = (sources(old, &target, conversions), scan_columns(editor, old, &|_| true)?);
     let needs_row_ids = old.has_primary_key() && !new.has_primary_key();
     let (mut row_ids, mut block_size) = (0..0_i64, 1);
-    let compared = conversions.iter().filter(|_| records_history(editor, old));
+    // A stream does not send generated columns.
+    let is_generated = |id| old.column(id).is_ok_and(|it| matches!(it.default, Some(ColumnDefault::Generated(_))));
+    let compared = conversions.iter().filter(|(id, _)| records_history(editor, old) && !is_generated(*id));
     let compared = compared.map(|(id, _)| Ok([old.position(*id)?, new.position(*id)?])).collect::<Result<Vec<_>>>()?;
     let mut alters_values = false;
     let mut loader = BulkLoader::new(Arc::clone(&target), (0..new.indexes.len()).collect(), context.clone());
@@ -222,7 +236,8 @@ pub(super) async fn rewrite(
             // `drop_primary_key` has inserted the hidden row id as the first column.
             row[0] = new.row_id(allocated).into();
         }
-        for (position, expr) in &target.generated {
+        // The other generated values stay, as foreign keys may refer to them.
+        for (position, expr) in target.generated.iter().filter(|(at, _)| matches!(sources[*at], Source::Compute(_))) {
             row[*position] = target.compute(expr, &row, &context.env)?;
         }
         for (position, domain) in &target.domains {

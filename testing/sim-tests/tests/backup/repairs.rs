@@ -118,6 +118,7 @@ fn indexes_and_sequences_are_repaired_and_violations_are_reported() {
         let repair = sim.lose_quorum();
         sim.sql("INSERT INTO people VALUES (1000, 'secret7', 0)");
         assert_eq!(sim.sql("CHECK TABLE parent"), ["parent_pkey 1 0 0", "parent_name_key 2 0 1"]);
+        assert_eq!(sim.sql("CHECK TABLE child"), ["child_pkey 4 0 0", "child_parent_fkey 4 1 0"]);
 
         let Report { made, needed, .. } = repair(sim);
         assert_contains(find(&made, "index parent_name_key"), "belonged to no row: 1");
@@ -165,6 +166,39 @@ fn keys_that_two_regions_have_are_reported() {
         assert_eq!(sim.sql(query(find(&needed, "duplicate key in"))), ["a"]);
         assert!(needed.iter().all(|finding| !finding.contains("without a parent")), "{needed:?}");
         assert_eq!(sim.sql("DELETE FROM child; DELETE FROM t WHERE id = 1 AND home = 'us' RETURNING mail"), ["a"]);
+    });
+}
+
+#[test]
+fn check_table_counts_the_rows_that_violate_each_constraint() {
+    with_stack(|| {
+        let sim = &mut BackupCluster::new(1);
+        sim.sql(
+            "CREATE DOMAIN small AS int; CREATE SEQUENCE s; CREATE DOMAIN counted AS int;
+             CREATE TABLE t (k int PRIMARY KEY, v small, w counted, a int[], n text,
+                 g int GENERATED ALWAYS AS (2 * k) STORED);
+             INSERT INTO t VALUES (1, 100, 1, NULL, NULL), (2, 0, 1, '{-1}', 'x'), (3, 1, 1, '{1}', 'x')",
+        );
+        let (router, span) = (sim.router(), sim.storage("t", "t_pkey"));
+        let mut rows = sim.scan(span.start.clone()).rows;
+        rows.retain(|row| span.contains(&row.key));
+        sim.sql(
+            "DELETE FROM t; ALTER DOMAIN small ADD CHECK (VALUE < 10);
+             ALTER DOMAIN counted ADD CHECK (nextval('s') < 0);
+             ALTER TABLE t ALTER n SET NOT NULL, ALTER a SET NOT NULL, ADD CONSTRAINT divides CHECK (100 / v > 1),
+                 ADD CONSTRAINT holds CHECK (k > 0), ADD CONSTRAINT unchecked CHECK (k < 0) NOT VALID,
+                 ADD CONSTRAINT has_effect CHECK (nextval('s') < 0), ADD CONSTRAINT casts CHECK (k::counted < 0)",
+        );
+        // The rows return without any check, and the third gets the generated value of the second.
+        rows[2].value = rows[1].value.clone();
+        let writes =
+            rows.into_iter().map(|row| KeyWrite { key: row.key, value: Some(row.value), must_be_absent: true });
+        let mut txn = router.begin(TxnOptions::default()).unwrap();
+        sim.ok(txn.write_many(writes.collect(), Wait::Block, sim.deadline()));
+        sim.ok(txn.commit(sim.deadline()));
+        let columns = ["a (not null) 3 1 0", "n (not null) 3 1 0", "v (domain) 3 1 0", "g (generated) 3 1 0"];
+        assert_eq!(sim.sql("CHECK TABLE t"), [&["t_pkey 3 0 0"], &columns[..], &["divides 3 3 0"]].concat());
+        assert_eq!(sim.sql("SELECT nextval('s')"), ["1"]);
     });
 }
 

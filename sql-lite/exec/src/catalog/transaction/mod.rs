@@ -445,7 +445,7 @@ impl TxnCatalog {
 
     /// Returns whether the catalog version may be newer than the snapshot. [`Self::prepare_use`] does nothing
     /// otherwise.
-    pub(crate) fn is_newer_than_snapshot(&self) -> bool {
+    pub fn is_newer_than_snapshot(&self) -> bool {
         self.0.view.lock().newer_tables.is_some()
     }
 

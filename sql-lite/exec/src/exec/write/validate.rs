@@ -6,7 +6,7 @@ use std::sync::Arc;
 use flotilla_kv::{ChunkLimits, SpanScan};
 use flotilla_sql_functions::context::{ChargedBytes, Phase};
 use flotilla_sql_types::codec::{existence, in_region, read_row, region_of, write_row};
-use flotilla_sql_types::error::Result;
+use flotilla_sql_types::error::{Result, SqlError, SqlState};
 use flotilla_sql_types::schema::{ForeignKey, Table};
 use flotilla_sql_types::value::Datum;
 use flotilla_types::{Key, KeySpan, ScanOutput, Wait};
@@ -38,6 +38,9 @@ pub struct ParentCheck<'a> {
     has_duplicates: bool,
     allowance: Allowance,
     buffer: ChargedBytes,
+    /// The error for the first violation, and the number of violations.
+    first_violation: Option<SqlError>,
+    violations: u64,
 }
 
 impl<'a> ParentCheck<'a> {
@@ -52,6 +55,8 @@ impl<'a> ParentCheck<'a> {
             has_duplicates: false,
             allowance,
             buffer: ChargedBytes::new(&context.memory),
+            first_violation: None,
+            violations: 0,
         })
     }
 
@@ -79,7 +84,15 @@ impl<'a> ParentCheck<'a> {
         if self.is_duplicate(row)? {
             return Ok(());
         }
-        let Some(values) = required_parent(&self.reference, row, &self.context.env)? else { return Ok(()) };
+        let values = match required_parent(&self.reference, row, &self.context.env) {
+            Ok(Some(values)) => values,
+            Err(error) if error.state == SqlState::FOREIGN_KEY_VIOLATION => {
+                self.first_violation.get_or_insert(error);
+                self.violations += 1;
+                return Ok(());
+            }
+            other => return other.map(drop),
+        };
         self.buffer.clear();
         write_row(&values, &mut self.buffer)?;
         for key in self.reference.entry_keys(&[&values])? {
@@ -90,11 +103,22 @@ impl<'a> ParentCheck<'a> {
 
     /// Fails with SQLSTATE 23503 if a row has no parent.
     pub async fn finish(self) -> Result<()> {
+        self.search(1).await?.0.map_or(Ok(()), Err)
+    }
+
+    /// Returns the number of distinct keys that have no parent.
+    pub async fn count_missing(self) -> Result<u64> {
+        Ok(self.search(u64::MAX).await?.1)
+    }
+
+    /// Looks for parents until at least `enough` are missing. Returns the error for the first, and their number.
+    async fn search(self, enough: u64) -> Result<(Option<SqlError>, u64)> {
+        let (mut first, mut count) = (self.first_violation, self.violations);
         drop((self.seen, self.allowance));
         let (context, env, total) = (self.context, &self.context.env, self.sorter.len());
         env.report_progress(&|progress| (progress.phase, progress.entries_total) = (Phase::Comparing, total));
         let (mut sorted, mut last_key, mut done) = (self.sorter.finish().await?, Vec::new(), 0);
-        while sorted.peek().is_some() {
+        while sorted.peek().is_some() && count < enough {
             let (mut keys, mut encoded, mut memory) =
                 (ByteStrings::default(), ByteStrings::default(), context.memory.reserve());
             while let Some((key, values)) = sorted.peek().filter(|_| memory.bytes() < GROUP_BYTES) {
@@ -108,24 +132,26 @@ impl<'a> ParentCheck<'a> {
                 sorted.advance().await?;
             }
             let keys: Vec<&[u8]> = (0..keys.len()).map(|at| keys.get(at)).collect();
-            if let Some(position) = first_missing(&self.reference.parent, &keys, context).await? {
+            let missing = missing_parents(&self.reference.parent, &keys, context).await?;
+            count += missing.len() as u64;
+            if let (None, Some(&position)) = (&first, missing.first()) {
                 let mut values = Vec::new();
                 read_row(encoded.get(position), env, |value| {
                     context.memory.track(&value).map(|()| values.push(value))
                 })?;
-                return Err(self.reference.missing_parent(&values, env));
+                first = Some(self.reference.missing_parent(&values, env));
             }
             env.report_progress(&|progress| progress.entries_done = done);
             env.work.yield_after_batch().await;
         }
-        Ok(())
+        Ok((first, count))
     }
 }
 
-/// Returns the position of the first of the sorted `keys` that exists in no region of `parent`.
-async fn first_missing(parent: &Table, keys: &[&[u8]], context: &ExecContext) -> Result<Option<usize>> {
+/// Returns the positions of those of the sorted `keys` that exist in no region of `parent`.
+async fn missing_parents(parent: &Table, keys: &[&[u8]], context: &ExecContext) -> Result<Vec<usize>> {
     if parent.homing.is_none() || keys.first().is_some_and(|key| region_of(&to_key(key)).is_some()) {
-        return Ok(missing_keys(keys, context).await?.first().copied());
+        return missing_keys(keys, context).await;
     }
     let mut missing: Vec<usize> = (0..keys.len()).collect();
     for region in regions(parent) {
@@ -133,7 +159,7 @@ async fn first_missing(parent: &Table, keys: &[&[u8]], context: &ExecContext) ->
         let stored: Vec<&[u8]> = stored.iter().map(Key::as_bytes).collect();
         missing = missing_keys(&stored, context).await?.into_iter().map(|at| missing[at]).collect();
     }
-    Ok(missing.first().copied())
+    Ok(missing)
 }
 
 /// Returns the positions of those of the sorted `keys` that do not exist. Scans for as long as they are dense.
