@@ -5,39 +5,25 @@ The pass rate is relative to the tests that pass on PostgreSQL. A test may fail 
 as unsupported.
 """
 
-import argparse
-import collections
-import pathlib
 import re
 import sys
-import tarfile
-import time
 import xml.etree.ElementTree
 
 import servers
+import suites
 from cluster import require, run_script
-from harness import INSTALLATIONS, JOBS, Database, Workspace
+from harness import JOBS, Database, Workspace
 
 VERSION = "2.0.59"
 SUITE_TIMEOUT_SECONDS = 3600
-
-
-def fetch_sources(workspace):
-    """Returns the folder of the source distribution. Only that says which tests apply to PostgreSQL."""
-    sources = INSTALLATIONS / "sqlalchemy" / f"sqlalchemy-{VERSION}"
-    if not sources.exists():
-        workspace.run("pip", "download", "--no-deps", "--no-binary", "sqlalchemy", f"sqlalchemy=={VERSION}")
-        with tarfile.open(workspace.folder / f"{sources.name}.tar.gz") as archive:
-            archive.extractall(workspace.folder, filter="data")
-        workspace.run("mv", sources.name, sources)
-    return sources
 
 
 def run_suite(server, folder, arguments):
     """Returns the error message of each test that was not skipped, or None if it has passed."""
     workspace = Workspace(folder)
     workspace.use_python("sqlalchemy", "pytest>=8,<10", "psycopg[binary]>=3.2,<4", "greenlet", "typing-extensions")
-    sources, report = fetch_sources(workspace), workspace.folder / "report.xml"
+    # Only the source distribution says which tests apply to PostgreSQL.
+    sources, report = suites.fetch_sources(workspace, "sqlalchemy", VERSION), workspace.folder / "report.xml"
     workspace.variables |= {"PYTHONPATH": str(JOBS), "PYTHONDONTWRITEBYTECODE": "1"}
     with servers.fresh_database(server, "compliance") as dsn:
         database = Database(dsn)
@@ -59,7 +45,7 @@ def run_suite(server, folder, arguments):
     return outcomes
 
 
-def expected_reason(message):
+def expected_reason(_name, message):
     """Returns why a test may fail, or None if it may not."""
     if rejected := re.search(r"FeatureNotSupported\) (.*)", message):
         return rejected[1]
@@ -67,31 +53,11 @@ def expected_reason(message):
 
 
 def run(arguments, stores):
-    start, folder = time.monotonic(), pathlib.Path(stores).resolve()
-    with servers.postgres(arguments.postgres_dsn) as postgres:
-        reference = run_suite(postgres, folder / "postgres", arguments)
-    with servers.flotilla(arguments.dsn, stores) as dsns:
-        outcomes = run_suite(dsns[0], folder / "flotilla", arguments)
-    tests = [name for name, message in reference.items() if not message]
-    require(tests, "no test passes on PostgreSQL")
-    failures = {name: message for name in tests if (message := outcomes.get(name, "the test did not run"))}
-    reasons = collections.Counter(map(expected_reason, failures.values()))
-    unexpected = reasons.pop(None, 0)
-    for reason, count in reasons.most_common():
-        print(f"{count:5}  {reason}")
-    for name, message in failures.items():
-        if not expected_reason(message):
-            print(f"FAILED {name}: {message[:300]}")
-    passed = len(tests) - len(failures)
-    counts = f"postgres_passed={len(tests)} passed={passed} pass_percent={100 * passed / len(tests):.1f}"
-    print(f"result {counts} unexpected={unexpected} seconds={time.monotonic() - start:.0f}")
-    return 1 if unexpected else 0
+    return suites.compare(arguments, stores, run_suite, expected_reason)
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--dsn", help="use this running Flotilla instead of starting a cluster")
-    parser.add_argument("--postgres-dsn", help="use this running PostgreSQL instead of starting one")
+    parser = suites.argument_parser(__doc__)
     parser.add_argument("--select", default="", help="run only the tests that match this expression of pytest -k")
     parser.add_argument("--materialized-views", action="store_true", help="let the suite use materialized views")
     return run_script(parser, run, "compliance")
