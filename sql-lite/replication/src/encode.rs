@@ -69,7 +69,7 @@ impl TableFormat {
     }
 
     /// Converts a stored row. The columns whose positions do not satisfy `is_needed` are NULL. `held` grows by the size
-    /// of the text, and of a message with it.
+    /// of the text.
     pub(crate) fn row(
         &self,
         key: &[u8],
@@ -85,7 +85,7 @@ impl TableFormat {
             true => Ok(Value::Null),
             false => {
                 let text = to_text(&value, self.column_types[position], &self.env)?;
-                held.grow(2 * text.len()).map(|()| Value::Text(text.into()))
+                held.grow(text.len()).map(|()| Value::Text(text.into()))
             }
         };
         values.into_iter().enumerate().map(convert).collect()
@@ -121,13 +121,6 @@ impl TableFormat {
         let old = may_differ.then(|| self.identity(record, held)).transpose()?.filter(|old| is_whole || differs(old));
         let old = old.or_else(|| is_whole.then(|| new.clone()));
         Ok(Message::Update { table: self.relation.id, old, is_whole, new })
-    }
-
-    /// Returns the deletion of the row that an update replaces. `old` is `None` if `new` has the same identity.
-    fn deletion_for(&self, old: Option<Row>, new: Row) -> Message {
-        let key = |(value, column): (Value, &Column)| if column.is_key { value } else { Value::Null };
-        let old = old.unwrap_or_else(|| new.into_iter().zip(&self.relation.columns).map(key).collect());
-        Message::Delete { table: self.relation.id, old, is_whole: self.is_full() }
     }
 }
 
@@ -229,6 +222,7 @@ impl Round {
                 batch.push(tick.change_lsn(*count), message);
                 metrics::counter!("flotilla_replication_changes_total").increment(1);
             }
+            held.resize_exactly(batch.bytes)?;
         }
         Ok(false)
     }
@@ -242,15 +236,18 @@ impl Round {
         self.formats = self.formats.split_off(&(position.saturating_sub(1), Oid::NONE, false));
         let schema = &self.schemas[position];
         let table = schema.table(id).ok_or_else(|| SqlError::internal(format!("table {id} does not exist")))?;
-        let mut table = Arc::clone(table);
-        if let Some(next) = self.schemas.get(position + 1).and_then(|next| next.table(id)).filter(|_| is_replacing) {
-            let renamed = Arc::make_mut(&mut table);
-            renamed.header.name.clone_from(&next.header.name);
-            for column in &mut renamed.columns {
-                column.name = next.column(column.id).map_or(&column.name, |it| &it.name).clone();
+        let mut format = TableFormat::new(table, &schema.env)?;
+        if let Some(next) = self.schemas.get(position + 1).filter(|_| is_replacing)
+            && let Some(renamed) = next.table(id)
+        {
+            let relation = Arc::make_mut(&mut format.relation);
+            relation.name.clone_from(&renamed.header.name);
+            next.env.schema_name(renamed.header.parent).unwrap_or_default().clone_into(&mut relation.schema);
+            for (sent, (_, column)) in relation.columns.iter_mut().zip(sent_columns(table)) {
+                sent.name.clone_from(&renamed.column(column.id).unwrap_or(column).name);
             }
         }
-        let format = Arc::new(TableFormat::new(&table, &schema.env)?);
+        let format = Arc::new(format);
         self.formats.insert((position, id, is_replacing), Arc::clone(&format));
         Ok(format)
     }
@@ -265,10 +262,21 @@ impl Round {
     ) -> Result<Option<Message>> {
         let record = Record::current(&self.sorted).expect("the caller has seen the record");
         let is_divided = self.divided.contains(&group.table);
+        if group.kind == Kind::UniqueUpdate && !is_divided {
+            // Only the next record tells which message this one becomes.
+            held.grow(record.old.len() + record.new.len())?;
+            let [key, old, new] = [record.key, record.old, record.new].map(<[u8]>::to_vec);
+            self.sorted.advance().await?;
+            let record = Record { group, key: &key, old: &old, new: &new };
+            if Record::current(&self.sorted).is_none_or(|next| next.group != group) {
+                return format.update(record, held).map(Some);
+            }
+            self.divided.insert(group.table);
+            return format.deletion(record, held).map(Some);
+        }
         let message = match group.kind {
-            Kind::Delete | Kind::DeleteReplaced => Some(format.deletion(record, held)?),
-            Kind::UniqueUpdate if is_divided => Some(format.deletion(record, held)?),
-            Kind::UniqueUpdate | Kind::Update => Some(format.update(record, held)?),
+            Kind::Delete | Kind::DeleteReplaced | Kind::UniqueUpdate => Some(format.deletion(record, held)?),
+            Kind::Update => Some(format.update(record, held)?),
             Kind::Reinsert if !is_divided => None,
             Kind::Insert | Kind::Reinsert => Some(format.insertion(record, held)?),
             Kind::Truncate => None,
@@ -281,12 +289,6 @@ impl Round {
             let is_last = next.is_none_or(|next| (next.timestamp, next.kind) != (group.timestamp, group.kind));
             return Ok(is_last.then(|| Message::Truncate { tables: std::mem::take(truncated), options: 0 }));
         }
-        Ok(match message {
-            Some(Message::Update { old, new, .. }) if group.kind == Kind::UniqueUpdate && next == Some(group) => {
-                self.divided.insert(group.table);
-                Some(format.deletion_for(old, new))
-            }
-            other => other,
-        })
+        Ok(message)
     }
 }

@@ -301,7 +301,12 @@ def late_surprises(sites, _):
     drawn = []
     drawing = in_background(draw_until_ended)
     sites.cluster.wait("a value", lambda: drawn)
-    sites.workspace.run(*migrate("finish"))
+    with target.connect() as reader:
+        reader.execute("BEGIN; SELECT FROM a")
+        with sites.workspace.server(*migrate("finish")) as program:
+            await_text(sites, program, "writes were stopped")
+    # The command may have been killed only after it had removed its record.
+    sites.workspace.attempt(*migrate("finish"))
     drawing.result(60)
     require(target.value("SELECT nextval('s')") > max(drawn), "a sequence has repeated a value")
     require(target.value("SELECT NOT convalidated FROM pg_constraint WHERE conname = 'has_at'"), "a check is missing")

@@ -36,7 +36,7 @@ fn due_phase(statement: &Statement) -> Phase {
         Phase::Copying
     } else if (has("NOT", "VALID") && !has("FOREIGN", "KEY")) || statement.sql.starts_with("COMMENT ON CONSTRAINT") {
         // Applying a change can write old values again, which may violate such a check.
-        Phase::Switched
+        Phase::Switching
     } else {
         Phase::Indexing
     }
@@ -66,7 +66,13 @@ impl Migration {
             let mut session = match self.target.connect().await {
                 Err(failure) if failure.state() == "3D000" => {
                     let mut session = self.target.connect_with(MAINTENANCE_DATABASE, &[]).await?;
-                    session.query(&format!("CREATE DATABASE {}", identifier(database))).await?;
+                    let owner = "SELECT datdba::regrole FROM pg_database WHERE datname = current_database()";
+                    let owner = self.source.server.connect().await?.value(owner).await?;
+                    if session.value(&format!("SELECT to_regrole({})", literal(&owner))).await?.is_empty() {
+                        session.query(&format!("CREATE ROLE {owner}")).await?;
+                        report(&format!("created the role {owner}, which cannot log in and has no members"));
+                    }
+                    session.query(&format!("CREATE DATABASE {} OWNER {owner}", identifier(database))).await?;
                     report(&format!("created the database {database}"));
                     self.target.connect().await?
                 }
@@ -119,6 +125,12 @@ impl Migration {
         }
         problems.extend(self.source.connect_for_replication().await.err().map(|failure| failure.to_string()));
         if problems.is_empty() {
+            if let Err(failure) = self.check_way_back(&tables).await {
+                let reason = failure.to_string().lines().next().unwrap_or_default().to_owned();
+                report(&format!(
+                    "warning: there can be no way back, because {reason}. For one, change that table first"
+                ));
+            }
             return Ok(());
         }
         Err(Failure::new(format!("the source cannot be replicated, and was not changed:\n  {}", problems.join("\n  "))))

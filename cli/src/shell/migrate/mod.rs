@@ -101,7 +101,7 @@ pub async fn run(args: MigrateArgs) -> ExitCode {
     match execute(&args).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure::TakenOver) if args.command.is_none() => {
-            report("another `flotilla migrate` has taken over");
+            report("another `flotilla migrate` has taken over, in order to follow, to switch or to abort");
             ExitCode::SUCCESS
         }
         Err(failure) => {

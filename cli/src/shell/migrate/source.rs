@@ -102,7 +102,10 @@ impl Source {
             ("PGSSLMODE", mode.clone()),
             ("PGTZ", "UTC".to_owned()),
             ("PGAPPNAME", APPLICATION.to_owned()),
-            ("PGOPTIONS", format!("{} -c standard_conforming_strings=on", config.get_options().unwrap_or_default())),
+            (
+                "PGOPTIONS",
+                format!("{} -c standard_conforming_strings=on -c role=none", config.get_options().unwrap_or_default()),
+            ),
         ];
         environment.extend(roots.clone().map(|path| ("PGSSLROOTCERT", path)));
         environment.extend(config.get_password().map(|it| ("PGPASSWORD", String::from_utf8_lossy(it).into_owned())));

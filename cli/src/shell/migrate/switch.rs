@@ -42,15 +42,22 @@ impl Server {
         Ok(rows.iter().map(|row| Vec::from_iter(row.iter().map(|part| identifier(part))).join(".")).collect())
     }
 
-    /// Gives the sequences of `other` the values of this server's.
-    async fn copy_sequences_to(&self, other: &Self) -> Result<()> {
+    /// Gives the sequences of `other` the values of this server's. With `only_advances`, it sets none back.
+    async fn copy_sequences_to(&self, other: &Self, only_advances: bool) -> Result<()> {
         let sequences = format!("SELECT n.nspname, c.relname FROM {USER_RELATIONS} AND c.relkind = 'S'");
+        let set = |row: &Vec<String>| match &row[..] {
+            [name, value, is_called] if only_advances => format!(
+                "SELECT setval(seqrelid, {value}) FROM {name}, pg_sequence \
+                 WHERE seqrelid = {}::regclass AND '{is_called}' AND NOT seqcycle \
+                 AND ({value} - last_value::numeric) * seqincrement >= is_called::int;",
+                literal(name)
+            ),
+            _ => format!("SELECT setval({});", literals(row)),
+        };
         for names in Vec::from_iter(self.names(&sequences).await?).chunks(500) {
             let read = |name: &String| format!("SELECT {}, last_value, is_called FROM {name};", literal(name));
             let rows = self.run(&String::from_iter(names.iter().map(read))).await?;
-            other
-                .change(&String::from_iter(rows.iter().map(|row| format!("SELECT setval({});", literals(row)))))
-                .await?;
+            other.change(&String::from_iter(rows.iter().map(set))).await?;
         }
         Ok(())
     }
@@ -90,13 +97,12 @@ impl Migration {
         }
         interruptible(async {
             let name = &record.name;
-            let complete = async {
-                self.complete_schema(&record).await?;
-                report("applications can now write to Flotilla; PostgreSQL is read-only");
-                Ok(())
-            };
-            try_join(complete, self.source.server.set_default(true)).await?;
-            drop(sequences);
+            self.source.server.set_default(true).await?;
+            if sequences.take().is_none() {
+                // The process that has switched may have lost its locks before it could end the sessions.
+                self.source.server.copy_sequences_to(&self.target, true).await?;
+            }
+            report("applications can now write to Flotilla; PostgreSQL is read-only");
             self.remove_from_source(name).await?;
             if !self.has_subscription(name).await? {
                 return self.target.run(state::DROP).await.map(drop);
@@ -184,7 +190,7 @@ impl Migration {
                 // If this process leaves during the first request, the server must not commit it.
                 locks.session.query(&create_triggers(&name, &tables)).await?;
                 locks.session.query("COMMIT").await?;
-                source.copy_sequences_to(&self.target).await?;
+                source.copy_sequences_to(&self.target, false).await?;
                 check_schema().await?;
                 if apply().await? { Err(Failure::new("PostgreSQL has taken a write after the marker")) } else { Ok(()) }
             };
@@ -193,6 +199,7 @@ impl Migration {
                 format!("{}; SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')", drop_slot(&name));
             let create_slot = async { if way_back.is_some() { self.target.change(&create).await } else { Ok(()) } };
             within(args, "complete the switch", try_join(seal, create_slot)).await?;
+            within(args, "add the remaining checks", self.target.with_priority(self.complete_schema(record))).await?;
             Ok(Prepared { stopped_at, compared_in })
         };
         let switch = async {
@@ -227,7 +234,7 @@ impl Migration {
             within(args, "stop the writes", self.target.set(READ_ONLY, true)).await?;
             within(args, "apply the last changes", try_join(self.compare_columns(&name), await_changes())).await?;
             // This comes late, because a statement that was running can still have called `nextval`.
-            within(args, "copy the sequences", self.target.copy_sequences_to(&self.source.server)).await?;
+            within(args, "copy the sequences", self.target.copy_sequences_to(&self.source.server, false)).await?;
             let compared_in = self.compare(tables.iter().filter(|_| !args.skip_checksums).collect(), args).await?;
             Ok(Prepared { stopped_at, compared_in })
         };
@@ -274,7 +281,7 @@ impl Migration {
         Err(failure)
     }
 
-    /// Returns to the phase before a switch that was not concluded, and completes the schema after one that was.
+    /// Returns to the phase before a switch that was not concluded.
     pub(super) async fn undo_switch(&self, record: &mut Record) -> Result<()> {
         match record.phase {
             Phase::Switching => {
@@ -286,7 +293,6 @@ impl Migration {
                 self.target.set(READ_ONLY, false).await?;
                 record.enter(Phase::Switched, None, &self.target).await
             }
-            Phase::Switched => self.complete_schema(record).await,
             _ => Ok(()),
         }
     }

@@ -41,8 +41,8 @@ impl Migration {
         })
     }
 
-    /// Publishes `tables` in Flotilla, and creates a disabled subscription without a slot in PostgreSQL.
-    pub(super) async fn subscribe(&self, name: &str, conninfo: &str, tables: &[Table]) -> Result<()> {
+    /// Fails if PostgreSQL could not apply the changes of one of `tables`.
+    pub(super) async fn check_way_back(&self, tables: &[Table]) -> Result<()> {
         let source = &self.source.server;
         for table in tables.iter().filter(|table| !table.has_key()) {
             if table.has_generated_key {
@@ -54,6 +54,13 @@ impl Migration {
                 Failure::new(format!("PostgreSQL could not find rows in {name}, which has no primary key\n{failure}"))
             })?;
         }
+        Ok(())
+    }
+
+    /// Publishes `tables` in Flotilla, and creates a disabled subscription without a slot in PostgreSQL.
+    pub(super) async fn subscribe(&self, name: &str, conninfo: &str, tables: &[Table]) -> Result<()> {
+        let source = &self.source.server;
+        self.check_way_back(tables).await?;
         self.target.change(&Table::publish(name, tables)).await?;
         let (conninfo, options) = (literal(conninfo), "copy_data = false, create_slot = false, enabled = false");
         // This is not repeated, because a wrong address looks like a transient error.

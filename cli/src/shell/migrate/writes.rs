@@ -31,16 +31,15 @@ const DEFAULT_READ_ONLY: &str = "default_transaction_read_only";
 pub(super) fn create_triggers(name: &str, tables: &[Table]) -> String {
     let function = format!(
         "CREATE SCHEMA flotilla_migration; \
-         CREATE FUNCTION flotilla_migration.{name}() RETURNS trigger LANGUAGE plpgsql AS \
-         $$ BEGIN RAISE read_only_sql_transaction USING MESSAGE = 'this database has moved to Flotilla'; END $$;"
+         CREATE FUNCTION flotilla_migration.{name}() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog AS \
+         $$ BEGIN IF pg_backend_pid() IN (SELECT pid FROM pg_catalog.pg_stat_subscription) THEN RETURN NULL; END IF; \
+         RAISE read_only_sql_transaction USING MESSAGE = 'this database has moved to Flotilla'; END $$;"
     );
-    // A subscription fires statement triggers only for `TRUNCATE`. The others can thus also apply to sessions with
-    // `session_replication_role = replica`.
-    let triggers = |table: &Table| {
-        let (table, action) = (&table.name, format!("EXECUTE FUNCTION flotilla_migration.{name}()"));
+    // An ordinary trigger would not apply to sessions with `session_replication_role = replica`.
+    let triggers = |Table { name: table, .. }: &Table| {
         format!(
-            "CREATE TRIGGER flotilla_migration_truncate BEFORE TRUNCATE ON {table} {action}; \
-             CREATE TRIGGER flotilla_migration BEFORE INSERT OR UPDATE OR DELETE ON {table} {action}; \
+            "CREATE TRIGGER flotilla_migration BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table} \
+             EXECUTE FUNCTION flotilla_migration.{name}(); \
              ALTER TABLE {table} ENABLE ALWAYS TRIGGER flotilla_migration;"
         )
     };
@@ -49,7 +48,7 @@ pub(super) fn create_triggers(name: &str, tables: &[Table]) -> String {
 
 /// Returns whether a statement of a dump is about a trigger of [`create_triggers`].
 pub(super) fn is_about_trigger(sql: &str) -> bool {
-    sql.starts_with("CREATE TRIGGER flotilla_migration")
+    sql.starts_with("CREATE TRIGGER flotilla_migration ")
         || sql.trim_end_matches(';').ends_with(" ENABLE ALWAYS TRIGGER flotilla_migration")
 }
 
@@ -173,6 +172,10 @@ impl Server {
                 report(&format!("warning: some sessions stay open: {failure}"))
             }
             result => result?,
+        }
+        let spared = format!("SELECT FROM pg_stat_activity WHERE {others} AND NOT {may_end}");
+        if !self.run(&spared).await?.is_empty() {
+            report("warning: the sessions of superusers stay open, and keep the earlier default");
         }
         Ok(())
     }

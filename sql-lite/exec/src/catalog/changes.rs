@@ -268,18 +268,22 @@ impl Changes {
     }
 }
 
-/// Fails if one side has created a table, among `changed` of `creator`, while the `other` has made its database
-/// read-only. That side has not waited for the writers of the table.
+/// Fails if one side has created a table or changed a sequence or a type, among `changed` of `creator`, while the
+/// `other` has made the database read-only. That side has waited only for the writers of existing tables.
 fn check_read_only<'a>(
     changed: impl Iterator<Item = &'a Descriptor>,
     base: &Snapshot,
     creator: &Snapshot,
     other: &Snapshot,
 ) -> Result<()> {
-    for table in changed.filter(|it| matches!(it, Descriptor::Table(_)) && base.get(it.header().id).is_none()) {
-        let database = creator.get(table.header().parent).map_or(Oid::NONE, |schema| schema.header().parent);
+    let is_unlocked = |it: &&Descriptor| match it {
+        Descriptor::Table(table) => base.get(table.header.id).is_none(),
+        _ => matches!(it, Descriptor::Sequence(_) | Descriptor::Type(_)),
+    };
+    for object in changed.filter(is_unlocked) {
+        let database = creator.get(object.header().parent).map_or(Oid::NONE, |schema| schema.header().parent);
         if is_read_only(other, database) && !is_read_only(base, database) {
-            return Err(table.conflict());
+            return Err(object.conflict());
         }
     }
     Ok(())

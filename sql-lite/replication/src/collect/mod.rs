@@ -197,7 +197,7 @@ fn resent_tables(before: &Schema, after: &Schema) -> Result<BTreeSet<Oid>> {
         }
     }
     while let Some(id) = pending.pop() {
-        if after.published.contains_key(&id) && resent.insert(id) {
+        if after.published.get(&id).is_some_and(|it| it.insert && it.truncate) && resent.insert(id) {
             pending.extend(after.env.snapshot.foreign_keys_to(id).map(|(child, _)| child.header.id));
         }
     }

@@ -142,7 +142,7 @@ fn unavailable_range_keeps_no_protection_from_moving() {
         let mut owners = sim.protections();
         owners.sort();
         // A protection that is being moved exists twice.
-        assert!(owners.len() <= 3 && owners.last().unwrap() == "slot z", "{owners:?}");
+        assert!(owners.len() <= 3 && owners.last().unwrap() == "slot sql/z", "{owners:?}");
     });
 }
 
