@@ -267,7 +267,11 @@ pub(super) async fn compare_indexes(
         let Comparison { entries, missing, dangling } = results[0];
         results[0] = Comparison { entries: entries + 1, missing: missing + is_wrong, dangling: dangling + is_wrong };
         for position in &secondary {
-            entry.sort(&mut sorter, target, *position, row, env)?;
+            match entry.sort(&mut sorter, target, *position, row, env) {
+                // An expression of the index fails for the row, so no entry can be right.
+                Err(error) if matches!(&error.state.code()[..2], "22" | "23") => results[*position].missing += 1,
+                other => other?,
+            }
         }
         sorter.flush().await?;
     }

@@ -2,7 +2,7 @@
 //! Only the type changes run together, because each `USING` clause must see the original row, and so do the changes of
 //! storage parameters.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flotilla_sql_exec::catalog::LockMode;
@@ -320,7 +320,7 @@ async fn set_identity(editor: &mut Editor<'_>, table: &Table, position: usize, o
 /// Changes the types of columns. The rows are rewritten unless the stored values and index entries stay valid.
 async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTableCmd]) -> Result<()> {
     let (mut typed, mut conversions, mut changed, mut rewrites) = (old.clone(), Vec::new(), BTreeSet::new(), false);
-    let mut gains_domain = false;
+    let (mut gains_domain, mut retyped) = (false, BTreeMap::new());
     for command in commands {
         let NodeEnum::ColumnDef(definition) = tree::child(&command.def)? else { return Err(tree::malformed()) };
         let position = column::position(old, &command.name)?;
@@ -333,6 +333,11 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         if old.region_column() == Some(column.id) {
             homing::check_type(&column.name, ty)?;
         }
+        let is_generated = matches!(column.default, Some(ColumnDefault::Generated(_)));
+        if is_generated && definition.raw_default.is_some() {
+            let message = "cannot specify USING when altering type of generated column";
+            return Err(error!(INVALID_COLUMN_DEFINITION, "{message} \"{}\"", column.name));
+        }
         let conversion = bind_conversion(editor, old, column, declared, definition)?;
         check_type_is_free(editor, old, column)?;
         if let Some(ColumnDefault::Identity { sequence, .. }) = column.default {
@@ -343,9 +348,10 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         let changes_missing_value = column.missing_value.is_some() && column.ty.base != ty.base;
         rewrites |= changes_missing_value || !preserves(&conversion, Var(position));
         // The expression of a generated column may have another result without the old type's rounding.
-        rewrites |= matches!(column.default, Some(ColumnDefault::Generated(_))) && ty != column.ty;
+        rewrites |= is_generated && ty != column.ty;
         // Only a rewrite tells a replication stream whether the text of a value has changed.
         let bases = [column.ty.base, ty.base];
+        retyped.extend((bases[0] != bases[1]).then_some((column.id, ty)));
         rewrites |= bases[0] != bases[1]
             && bases.iter().any(|base| base.is_reg() || matches!(base, BaseType::Float4 | BaseType::Cidr))
             && editor.snapshot().publications(editor.env().database).any(|publication| publication.contains(old));
@@ -366,10 +372,7 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         let collations =
             |table: &Table| table.columns.iter().map(|it| it.annotations.collation.clone()).collect::<Vec<_>>();
         // The same text calls other operators for another type. A new length or precision does not matter.
-        let is_retyped = |id: ColumnId| {
-            let bases = [old, &new].map(|table| table.column(id).ok().map(|column| column.ty.base));
-            bases[0] != bases[1]
-        };
+        let is_retyped = |id: ColumnId| retyped.contains_key(&id);
         let is_affected = |check: &Check| {
             check.expr.columns().any(is_retyped)
                 || (check.expr.0.contains(&Fragment::Row) && changed.iter().copied().any(is_retyped))
@@ -390,10 +393,12 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
     let outgoing = table.foreign_keys.iter().filter(|key| has_changed(&key.columns)).map(|key| (&table, key));
     let incoming = editor.snapshot().foreign_keys_to(old.header.id);
     let keys: Vec<_> = outgoing.chain(incoming.filter(|(_, key)| has_changed(&key.referenced_columns))).collect();
+    // Keys of different types are converted for the comparison, and only a wider integer leaves that as it was.
+    let compares_differently = retyped.values().any(|ty| !ty.is_integer());
     for (child, key) in keys {
         constraint::check_no_pending(editor, old, key)?;
         constraint::check_key_types(child, &*editor.table(key.referenced_table)?, key, editor.env())?;
-        if rewrites && key.validated {
+        if (rewrites || compares_differently) && key.validated {
             rewrite::validate_foreign_key(editor, child, key).await?;
         }
     }

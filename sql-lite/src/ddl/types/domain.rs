@@ -234,15 +234,22 @@ async fn new_check(editor: &Editor<'_>, header: &Header, domain: &Domain, constr
 /// Fails if an index or a generated column casts to the domain. With a further constraint, that expression could fail
 /// for a stored row, which then could not be updated or deleted.
 fn check_not_computed(editor: &Editor<'_>, domain: &Header) -> Result<()> {
-    let (domains, snapshot) = (with_derived(editor, domain.id), editor.snapshot());
-    let dependents = domains.keys().flat_map(|domain| snapshot.dependents(*domain));
+    // A cast to another domain applies this one too, if that is its base type or a check casts to it.
+    let (mut domains, mut pending, snapshot) = (BTreeSet::new(), vec![domain.id], editor.snapshot());
+    while let Some(id) = pending.pop() {
+        if domains.insert(id) {
+            let types = snapshot.dependents(id).filter(|dependent| matches!(dependent, Descriptor::Type(_)));
+            pending.extend(types.map(|dependent| dependent.header().id));
+        }
+    }
+    let dependents = domains.iter().flat_map(|domain| snapshot.dependents(*domain));
     for table in dependents.filter_map(|dependent| snapshot.table(dependent.header().id)) {
         let generated = table.columns.iter().filter_map(|column| match &column.default {
             Some(ColumnDefault::Generated(expr)) => Some(expr),
             _ => None,
         });
         let expressions = table.indexes.iter().flat_map(Index::expressions).chain(generated);
-        if expressions.flat_map(StoredExpr::types).any(|id| domains.contains_key(&id)) {
+        if expressions.flat_map(StoredExpr::types).any(|id| domains.contains(&id)) {
             let (domain, table) = (&domain.name, &table.header.name);
             let user = format!("an index or a generated column of table \"{table}\"");
             return Err(error!(
