@@ -267,7 +267,7 @@ impl Driver {
         let previous = self.unhealthy.insert(report.store, report.changes.unhealthy).unwrap_or_default();
         let ranges: BTreeSet<_> = previous.iter().chain(&self.unhealthy[&report.store]).map(|entry| entry.0).collect();
         if !ranges.is_empty() {
-            self.mark_unhealthy(&ranges);
+            self.mark_unhealthy(&ranges, now);
         }
         self.replace_stalls(report.store, report.changes.stalls);
         let previous = self.leased.insert(report.store, report.changes.leased_reads.iter().map(|it| it.0).collect());
@@ -301,7 +301,7 @@ impl Driver {
     }
 
     /// Brings the unhealthy replicas of the given ranges in line with the last reports of all stores.
-    fn mark_unhealthy(&mut self, ranges: &BTreeSet<RangeId>) {
+    fn mark_unhealthy(&mut self, ranges: &BTreeSet<RangeId>, now: Duration) {
         let reported: BTreeSet<_> = self.unhealthy.values().flatten().copied().collect();
         for id in ranges {
             let Some(slot) = self.view.slot(*id) else { continue };
@@ -309,7 +309,7 @@ impl Driver {
             let replicas = range.descriptor.replicas.iter().map(|replica| replica.replica);
             let unhealthy: Vec<_> = replicas.filter(|replica| reported.contains(&(*id, *replica))).collect();
             if unhealthy != range.details().unhealthy {
-                self.view.update(slot, |range| range.edit_details(|details| details.unhealthy = unhealthy));
+                self.view.update(slot, |range| range.set_unhealthy(unhealthy, now));
             }
         }
     }

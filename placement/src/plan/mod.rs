@@ -95,6 +95,7 @@ pub(crate) enum Obstacle {
     Backoff,
     LearnerGrace,
     HolderSnapshot,
+    DamageUnknown,
     LeaderUnknown,
     NoQuorum,
     Diverged,
@@ -117,6 +118,7 @@ impl Obstacle {
                 | Self::Backoff
                 | Self::LearnerGrace
                 | Self::HolderSnapshot
+                | Self::DamageUnknown
                 | Self::LeaderUnknown
         )
     }
@@ -128,6 +130,7 @@ impl Obstacle {
             Self::Backoff => "waiting to retry after a failed operator",
             Self::LearnerGrace => "waiting in case a manual replica change continues",
             Self::HolderSnapshot => "waiting for a new replica to catch up",
+            Self::DamageUnknown => "waiting for the nodes to report damaged files",
             Self::LeaderUnknown => "waiting for the range's leader to report",
             Self::NoQuorum => "the range has no quorum",
             Self::Diverged => "the range's replicas have diverged",

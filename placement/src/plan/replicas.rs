@@ -22,6 +22,8 @@ use crate::{Membership, Reason, StoreState};
 /// belong to a replica change that an administrator is running.
 const LEARNER_GRACE: Duration = Duration::from_secs(30);
 const INITIALIZING_LEARNER_GRACE: Duration = Duration::from_secs(600);
+/// For how long an unhealthy replica is left alone. Its leader can report it before its store reports a damaged file.
+const DAMAGE_REPORT_DELAY: Duration = Duration::from_secs(5);
 /// The number of failed operators after which an unreachable voter may be replaced by a store that fits worse.
 const FAILURES_BEFORE_WORSE_STORE: u32 = 3;
 
@@ -128,6 +130,9 @@ impl Planner<'_> {
     /// An unhealthy replica is removed first. Its store is then a candidate for the replacement, and may be the only
     /// one. If there is none, a replica that only has a damaged file stays, because it still votes.
     fn remove_unhealthy(&self, mut voters: StoreList, mut learners: StoreList) -> Result<ConfTarget, Obstacle> {
+        if self.range.details().unhealthy_changed_at.is_some_and(|at| self.cx.now < at + DAMAGE_REPORT_DELAY) {
+            return Err(Obstacle::DamageUnknown);
+        }
         let healthy: StoreList = self.range.stores().filter(|store| !self.range.is_unhealthy_on(*store)).collect();
         let has_candidate = self.candidates(&healthy).next().is_some();
         let stays = |store: &mut StoreId| {
@@ -428,6 +433,9 @@ impl Planner<'_> {
             failures % 2 == 1 && best_of_new.is_some() && (best_of_new == best_of_all || accepts_worse);
         let best = if avoids_learners { best_of_new } else { best_of_all }.ok_or(Obstacle::NoStore)?;
         let candidates = all.filter(|store| !(avoids_learners && self.range.is_on(store.id)));
+        let is_intact = |store: &Store| !store.health.is_damaged;
+        let has_intact = candidates.clone().any(|store| is_intact(store) && rate(store.id) == best);
+        let candidates = candidates.filter(|store| is_intact(store) || !has_intact);
         let affordable = candidates.filter(|store| self.range.is_on(store.id) || budget.admits(store.id, &receivers));
         // Waiting for budget beats settling for a worse store, from which the replica would have to move again.
         let choice = affordable.filter(|store| rate(store.id) == best).min_by_key(|store| {

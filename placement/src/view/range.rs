@@ -66,6 +66,8 @@ pub(crate) struct Details {
     pub(crate) learners_changed_at: Option<Duration>,
     /// The replicas that some store reports as quarantined or diverged.
     pub(crate) unhealthy: Vec<ReplicaId>,
+    /// When `unhealthy` last changed. Set only while that is not empty.
+    pub(crate) unhealthy_changed_at: Option<Duration>,
     /// The stores that report the range as stalled, with their last reports.
     pub(crate) stalls: Vec<(StoreId, Stall)>,
     /// Whether the replicas differ, and no majority of them agrees.
@@ -94,6 +96,7 @@ impl Details {
         snapshots_paused: false,
         learners_changed_at: None,
         unhealthy: Vec::new(),
+        unhealthy_changed_at: None,
         stalls: Vec::new(),
         is_diverged: false,
         is_offline: false,
@@ -249,7 +252,14 @@ impl Range {
         self.track_learners(&before, now);
         let mut unhealthy = self.details().unhealthy.clone();
         unhealthy.retain(|replica| self.descriptor.replica(*replica).is_some());
-        self.edit_details(|details| details.unhealthy = unhealthy);
+        self.set_unhealthy(unhealthy, now);
+    }
+
+    pub(crate) fn set_unhealthy(&mut self, unhealthy: Vec<ReplicaId>, now: Duration) {
+        if unhealthy != self.details().unhealthy {
+            let changed_at = (!unhealthy.is_empty()).then_some(now);
+            self.edit_details(|details| (details.unhealthy, details.unhealthy_changed_at) = (unhealthy, changed_at));
+        }
     }
 
     /// Returns whether the leader is no longer a voter in `next`, so that another replica must lead by now.

@@ -196,11 +196,12 @@ fn damaged_store_gets_a_replica_only_if_no_other_can_and_all_others_are_intact()
         let mut scenario = Scenario::balanced(&vec![""; stores], 1);
         let range = scenario.ranges().next().unwrap().clone();
         let followers: Vec<_> = range.descriptor.replicas.iter().filter(|it| it.store != range.leader).collect();
+        // The leader's report comes first.
+        scenario.edit_ranges(|_, range| range.unhealthy = vec![followers[0].replica]);
+        scenario.run(Duration::from_millis(2500));
         for follower in &followers[..=usize::from(has_second)] {
             scenario.cluster.edit_store(follower.store, |store| store.health.is_damaged = true);
         }
-        scenario.run(minutes(1));
-        scenario.edit_ranges(|_, range| range.unhealthy = vec![followers[0].replica]);
         scenario.run(minutes(5));
         let range = scenario.ranges().next().unwrap();
         let is_renewed = range.descriptor.on_store(followers[0].store).map(|it| it.replica > followers[0].replica);
