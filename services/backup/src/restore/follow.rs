@@ -91,6 +91,10 @@ impl Follower<'_> {
                 self.check_promotion(collection, &checkpoint, next).await?;
                 *next_check = env.mono() + CHECK_INTERVAL;
             }
+            // The primary may take writes again during this wait, so it comes before the last look at its log.
+            if next.is_last {
+                wait_for_clock(env, context, next.at).await?;
+            }
             if next.is_last && !standby.is_forced && !standby::has_all_writes(collection, next.at).await? {
                 self.withdraw_promotion(&standby).await?;
             } else {
@@ -173,9 +177,7 @@ impl Follower<'_> {
         let view = step.view(env, collection).await?;
         env.router.require_version(ClusterVersion(view.cluster_version))?;
         let remaining = partitions_of(env, &view, env.reload_settings().await?.backup_concurrency as usize);
-        if step.is_last {
-            wait_for_clock(env, self.context, step.at).await?;
-        } else {
+        if !step.is_last {
             let reports =
                 Dispatcher { env, job, collection, work: &Work::Verify, files: &view.files }.run(remaining.clone());
             reports.try_for_each(|_| std::future::ready(Ok(()))).await?;
