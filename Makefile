@@ -41,7 +41,7 @@ with_tools = PATH="$(subst $() ,,$(1:%=$(HOME)/.cache/flotilla/tools/%/bin:))$$P
 .PHONY: e2e-abuse e2e-backup e2e-console e2e-isolation e2e-large e2e-lifecycle e2e-merges e2e-recover sim-scale-out
 .PHONY: e2e-standby sim-standby e2e-replication sim-replication
 .PHONY: explore soak e2e-follow-load e2e-gray e2e-incidents e2e-upgrade
-.PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures
+.PHONY: release e2e-release crates deny lint-workflows api-baseline docs figures verify
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -63,6 +63,8 @@ Usage: make TARGET [VARIABLE=value ...]
   crates             Package the Rust SDK and the crates that it needs, and compile the packages. Needs Rust 1.90.
   release            Build the archive, the Debian package, the Helm chart, the wheel, licence notices and checksums
                      in bin/release. Publishes nothing.
+  verify             Run all long suites, and record their results in docs/design/verification.md. Can be interrupted
+                     and resumed.  ARGS="--help"
   api-baseline       Make the current gRPC API the one that `make lint` protects. Run it only for a release.
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000 ARGS="--sql all"
@@ -118,8 +120,9 @@ Usage: make TARGET [VARIABLE=value ...]
                      ARGS="--help"
   e2e-differential   Compare random expressions and queries with PostgreSQL 15: rows, types and errors.
                      ARGS="--help"
-  e2e-apps           Run Gitea, Airflow, dbt, pg_dump and other unmodified applications, and SQLAlchemy's compliance
-                     suite, on PostgreSQL and on three nodes. Default: both.  SCENARIO=all|compliance  ARGS="--help"
+  e2e-apps           Run Gitea, Airflow, dbt, pg_dump and other unmodified applications, and the test suites of
+                     SQLAlchemy and Django, on PostgreSQL and on three nodes. Default: all three.
+                     SCENARIO=all|compliance|django_suite  ARGS="--help"
   e2e-etcd           Test the etcd API with etcdctl, Kubernetes and Patroni while nodes are killed, compare it with etcd
                      3.5, and import and restore keyspaces. Default: all of these. With a scenario, ARGS="--help".
                      SCENARIO=etcdctl|differential|kubernetes|patroni|moving_in|restore, or large for a keyspace of
@@ -151,6 +154,7 @@ Usage: make TARGET [VARIABLE=value ...]
 demo, sim, explore, models, fuzz, soak, sqllogictest, and the test and e2e targets end with a line
 `result key=value ...`, and exit with a nonzero status on failure. e2e-apps, e2e-backup, e2e-compose, e2e-etcd,
 e2e-kubernetes, e2e-replication and e2e-standby need micromamba. So do release, e2e-release, deny and lint-workflows.
+With DIST=1, soak and the e2e targets use the programs of dist.
 With FLOTILLA_RAFTSTORE_THREADS=4, every node that a target starts outside a container has four raftstore threads.
 endef
 
@@ -205,6 +209,9 @@ lint-workflows: packages
 deny: packages
 	@$(call with_tools,$(CARGO_DENY)) cargo deny --locked check $(CHECKS)
 
+verify:
+	@scripts/verify $(ARGS)
+
 api-baseline:
 	@scripts/check-api --update
 
@@ -214,9 +221,13 @@ docs: packages
 shell: libraries
 	@env -u MAKEFLAGS -u MAKELEVEL "$${SHELL:-sh}"
 
+ifdef DIST
+build: dist-binaries
+else
 build: libraries
 	cargo build --release --workspace --bin flotilla --bin flotilla-bench
 	@$(call link,release,flotilla flotilla-bench,bin)
+endif
 
 dist: dist-binaries
 	@deploy/debian/build $(DIST_DIR) bin
@@ -270,7 +281,7 @@ random-sql: libraries
 	SQL_FIRST_SEED=$(FIRST_SEED) SQL_SEEDS=$(SEEDS) cargo test --workspace --tests -- --nocapture \
 		fuzz::tests::random functions::tests::random sql::random
 
-# The scenarios are described in docs/design/testing.md.
+# Each scenario describes itself with --help.
 e2e: build
 ifdef SCENARIO
 	@testing/e2e/run $(SCENARIO) $(ARGS)
@@ -355,7 +366,7 @@ else
 endif
 
 e2e-apps: build
-	@$(foreach scenario,$(or $(SCENARIO),all compliance),testing/e2e/run apps/$(scenario) $(ARGS) &&) true
+	@$(foreach scenario,$(or $(SCENARIO),all compliance django_suite),testing/e2e/run apps/$(scenario) $(ARGS) &&) true
 
 e2e-etcd: build
 	@testing/e2e/run etcd/$(or $(SCENARIO),all) $(ARGS)
@@ -423,7 +434,7 @@ packages:
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test test-scenarios versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
 		$(if $(filter e2e-sql e2e-isolation sqllogictest versus-postgres-large,$(MAKECMDGOALS) $(SCENARIO)),postgresql) \
-		$(if $(filter e2e-differential,$(MAKECMDGOALS)),postgresql) \
+		$(if $(filter e2e-differential soak,$(MAKECMDGOALS)),postgresql) \
 		$(if $(filter test-scenarios versus-postgres figures,$(MAKECMDGOALS) $(SCENARIO)),postgresql sysbench) \
 		$(if $(filter e2e-apps,$(MAKECMDGOALS)),$(APP_PACKAGES)) \
 		$(if $(filter e2e-etcd,$(MAKECMDGOALS)),$(ETCD_PACKAGES)) \

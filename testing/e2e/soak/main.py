@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs all features together on three TLS nodes for a long time, with a fault every minute.
 
-docs/design/testing.md describes the workloads, the checks and the output files.
+docs/design/testing.md describes the workloads and the checks.
 """
 
 import argparse
@@ -22,6 +22,7 @@ import samples
 import trends
 from cluster import ROOT, Failed, in_background, require
 from fault_schedule import FaultSchedule
+from followers import Followers
 from gray_faults import allow_hangs
 from harness import report
 from soak_cluster import Journal, ProxiedCluster
@@ -46,11 +47,12 @@ class Soak:
         cluster = ProxiedCluster(self.out / "stores", self.arguments.timeout, cluster_settings=mix.SETTINGS)
         allow_hangs(cluster.stores, cluster.nodes)
         try:
-            with cluster, mix.Mix(cluster, self.arguments, self.journal) as load:
+            with cluster, mix.Mix(cluster, self.arguments, self.journal) as load, Followers(load) as followers:
                 self.journal.say("all workloads are running")
-                totals = self._inject_faults(cluster, load)
+                totals = self._inject_faults(cluster, load, followers)
                 self.figures |= load.finish()
                 backups = load.backups()
+                self.figures |= followers.finish()
         finally:
             self.journal.read_logs(cluster)
         self._check_activity(totals, backups)
@@ -79,7 +81,7 @@ class Soak:
         for thread in threads:
             thread.result(self.arguments.timeout)
 
-    def _inject_faults(self, cluster, load):
+    def _inject_faults(self, cluster, load, followers):
         """Runs for the requested time, and returns the totals of `samples.COUNTERS`."""
         faults, log = FaultSchedule(cluster, self.arguments.seed, self.journal), self.out / "faults.csv"
         log.write_text("minute,fault,seconds\n")
@@ -89,6 +91,7 @@ class Soak:
             while elapsed() < 60 * self.arguments.minutes and not any(thread.done() for thread in threads):
                 cluster.check_alive()
                 load.poll()
+                followers.poll()
                 if (began := elapsed()) >= due:
                     kind = faults.inject()
                     with open(log, "a") as file:

@@ -77,6 +77,8 @@ def replace_all(cluster, load, binary, nodes, leases, stored):
 
 def run(arguments, stores):
     old = old_binary(arguments.old)
+    if arguments.build_only:
+        return 0
     require(not filecmp.cmp(old, BINARY, shallow=False), f"{old} and {BINARY} are the same build; choose another one")
     cluster = FullCluster(stores, arguments.timeout, cluster_settings=mix.SETTINGS)
     journal = Journal(cluster.stores / "journal.txt")
@@ -112,6 +114,7 @@ def main():
     formatter = argparse.ArgumentDefaultsHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=formatter)
     parser.add_argument("old", help="a folder with the older program flotilla, or a git revision to build")
+    parser.add_argument("--build-only", action="store_true", help="only build the older program")
     mix.add_arguments(parser)
     return run_script(parser, run, "upgrade")
 

@@ -1,13 +1,13 @@
-"""Checks that quotas (ADR 0108) and the rights of leases (ADR 0109) begin with cluster version 16, and not before.
+"""Checks that new features, quotas (ADR 0108) and the rights of leases (ADR 0109) begin with cluster version 16.
 
-A build of 0.1 knows neither, so a newer one must not store or enforce them while the two can run together.
+A build of 0.1 knows none of them, so a newer one must not store or enforce them while the two can run together.
 """
 
 import time
 
 import psycopg
 
-from cluster import flotilla, require
+from cluster import BINARY, flotilla, require
 from harness import DEFAULT
 
 VERSION = 16
@@ -15,6 +15,22 @@ OWNER, OTHER = "lease_owner", "lease_other"
 # More changes than the quota allows at once. Those within two seconds count as one.
 CHANGES, CHANGE_SECONDS = 10, 2.1
 LEASE_SECONDS = 86_400
+# Each statement with the one that undoes it.
+NEW_STATEMENTS = [
+    ("CREATE PUBLICATION early", "DROP PUBLICATION early"),
+    ("CREATE USER early REPLICATION", "DROP USER early"),
+    ("SELECT pg_create_logical_replication_slot('early', 'pgoutput')", "SELECT pg_drop_replication_slot('early')"),
+    ("CREATE DATABASE early; ALTER DATABASE early SET flotilla.read_only = on", "DROP DATABASE early"),
+]
+# `{}` becomes a directory.
+NEW_COMMANDS = [
+    "backup schedule set early {} --continuous --retain 1d",
+    "backup create az://container/folder",
+    "restore {} --cluster --follow",
+    "restore {} --database flotilla --into early",
+    "restore {} --table a --table b",
+    "standby demote",
+]
 
 
 def prepare(cluster):
@@ -47,6 +63,29 @@ def has_quota(connection):
     return False
 
 
+def check_features(cluster):
+    """Checks that the newer build asks for a finalization before it, and accepts the new statements after it."""
+    is_active = cluster.query("version", "status")[0]["version"] >= VERSION
+    node = next((node for node in cluster.nodes if node.binary == BINARY), None)
+    if not node:
+        return
+    with cluster.connect(node) as connection:
+        for statements, undo in NEW_STATEMENTS:
+            *preparation, statement = statements.split("; ")
+            for sql in preparation:
+                connection.execute(sql)
+            try:
+                connection.execute(statement)
+                require(is_active, f"`{statement}` has succeeded before the finalization")
+            except psycopg.Error as error:
+                require(not is_active and "version finalize" in str(error), f"`{statement}` has failed with: {error}")
+            if is_active or preparation:
+                connection.execute(undo)
+    for command in [] if is_active else NEW_COMMANDS:
+        done = cluster.cli(*command.format(cluster.stores / "early").split(), "--host", node.listen, check=False)
+        require(done.returncode and "version finalize" in done.stderr, f"`{command}` has printed: {done.stderr}")
+
+
 def check(cluster, leases):
     """Checks the first node's quotas, and the use of `leases` and of one more, which it adds, through every node."""
     is_active, first = cluster.query("version", "status")[0]["version"] >= VERSION, cluster.nodes[0]
@@ -60,3 +99,4 @@ def check(cluster, leases):
     with cluster.connect(first, OWNER) as connection:
         connection.execute("CREATE TEMP TABLE scratch AS SELECT 1")
         require(has_quota(connection) == is_active, f"the quotas of {first.binary} ignore the cluster version")
+    check_features(cluster)
