@@ -287,6 +287,7 @@ def late_surprises(sites, _):
     query("SELECT lo_unlink(77); ALTER TABLE a ALTER n TYPE int USING n * 100")
     expect_failure(sites, migrate("finish", "--skip-checksums"), "checksum", "differs")
     query("UPDATE a SET n = n")
+    expect_failure(sites, migrate("finish", "--way-back=host=unused"), "NOT VALID check of the domain public.mail")
 
     with paused_at(sites, migrate("finish", "--timeout=3s"), "comparing checksums") as program:
         query("SET statement_timeout = '60s'; INSERT INTO b VALUES (nextval('s'))")

@@ -10,7 +10,7 @@ use futures::future::try_join;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 
-use super::server::{Failure, Result, drop_slot, identifier, literal, persist};
+use super::server::{Failure, Result, Session, drop_slot, identifier, literal, persist};
 use super::source::{Table, USER_RELATIONS};
 use super::state::{Phase, Record};
 use super::{Migration, report, schema};
@@ -36,7 +36,7 @@ fn due_phase(statement: &Statement) -> Phase {
         Phase::Copying
     } else if (has("NOT", "VALID") && !has("FOREIGN", "KEY")) || statement.sql.starts_with("COMMENT ON CONSTRAINT") {
         // Applying a change can write old values again, which may violate such a check.
-        Phase::Switching
+        Phase::Switched
     } else {
         Phase::Indexing
     }
@@ -66,12 +66,7 @@ impl Migration {
             let mut session = match self.target.connect().await {
                 Err(failure) if failure.state() == "3D000" => {
                     let mut session = self.target.connect_with(MAINTENANCE_DATABASE, &[]).await?;
-                    let owner = "SELECT datdba::regrole FROM pg_database WHERE datname = current_database()";
-                    let owner = self.source.server.connect().await?.value(owner).await?;
-                    if session.value(&format!("SELECT to_regrole({})", literal(&owner))).await?.is_empty() {
-                        session.query(&format!("CREATE ROLE {owner}")).await?;
-                        report(&format!("created the role {owner}, which cannot log in and has no members"));
-                    }
+                    let owner = self.create_owner(&mut session).await?;
                     session.query(&format!("CREATE DATABASE {} OWNER {owner}", identifier(database))).await?;
                     report(&format!("created the database {database}"));
                     self.target.connect().await?
@@ -96,6 +91,23 @@ impl Migration {
             session.query("COMMIT").await.map(drop)
         })
         .await
+    }
+
+    /// Returns the role that is to own the database in Flotilla, which is the source's owner if possible.
+    async fn create_owner(&self, session: &mut Session) -> Result<String> {
+        let owner = "SELECT datdba::regrole FROM pg_database WHERE datname = current_database()";
+        let owner = self.source.server.connect().await?.value(owner).await?;
+        if session.value(&format!("SELECT to_regrole({})", literal(&owner))).await?.is_empty() {
+            match session.query(&format!("CREATE ROLE {owner}")).await {
+                Ok(_) => report(&format!("created the role {owner}, which cannot log in and has no members")),
+                Err(failure) if failure.state() == "22023" => {
+                    report(&format!("warning: no role can be called {owner}, so the database will belong to you"));
+                    return session.value("SELECT quote_ident(current_user)").await;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(owner)
     }
 
     /// Fails with a list of all reasons why the source could not be replicated.
@@ -127,9 +139,7 @@ impl Migration {
         if problems.is_empty() {
             if let Err(failure) = self.check_way_back(&tables).await {
                 let reason = failure.to_string().lines().next().unwrap_or_default().to_owned();
-                report(&format!(
-                    "warning: there can be no way back, because {reason}. For one, change that table first"
-                ));
+                report(&format!("warning: there can be no way back, because {reason}. For one, change that first"));
             }
             return Ok(());
         }
@@ -267,7 +277,7 @@ impl Migration {
 
     /// Adds the constraints that wait for the switch.
     pub(super) async fn complete_schema(&self, record: &Record) -> Result<()> {
-        self.run_statements(record, STATEMENTS_PER_TRANSACTION).await
+        self.target.with_priority(self.run_statements(record, STATEMENTS_PER_TRANSACTION)).await
     }
 
     /// Runs the statements of the schema that are due in the record's phase, `count` in each transaction. Creates the
@@ -282,7 +292,7 @@ impl Migration {
         bar.enable_steady_tick(Duration::from_millis(200));
         let run_next = async || {
             let mut session = self.target.connect().await?;
-            record.reload(&mut session).await?;
+            let record = record.reload(&mut session).await?;
             let statements = session.query(&format!("BEGIN; {due}")).await?;
             for statement in &statements {
                 let [number, sql] = &statement[..] else { continue };

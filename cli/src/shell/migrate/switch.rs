@@ -54,7 +54,12 @@ impl Server {
             ),
             _ => format!("SELECT setval({});", literals(row)),
         };
-        for names in Vec::from_iter(self.names(&sequences).await?).chunks(500) {
+        let mut names = self.names(&sequences).await?;
+        if only_advances {
+            // Applications may have dropped some since the switch.
+            names = &names & &other.names(&sequences).await?;
+        }
+        for names in Vec::from_iter(names).chunks(500) {
             let read = |name: &String| format!("SELECT {}, last_value, is_called FROM {name};", literal(name));
             let rows = self.run(&String::from_iter(names.iter().map(read))).await?;
             other.change(&String::from_iter(rows.iter().map(set))).await?;
@@ -98,10 +103,15 @@ impl Migration {
         interruptible(async {
             let name = &record.name;
             self.source.server.set_default(true).await?;
-            if sequences.take().is_none() {
-                // The process that has switched may have lost its locks before it could end the sessions.
+            // The locks may have been lost before the sessions were ended, by this process or by an earlier one.
+            let was_locked = match sequences.take() {
+                Some(mut locks) => locks.hold_during(async { Ok(()) }).await.is_ok(),
+                None => false,
+            };
+            if !was_locked {
                 self.source.server.copy_sequences_to(&self.target, true).await?;
             }
+            self.complete_schema(&record).await?;
             report("applications can now write to Flotilla; PostgreSQL is read-only");
             self.remove_from_source(name).await?;
             if !self.has_subscription(name).await? {
@@ -199,7 +209,6 @@ impl Migration {
                 format!("{}; SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')", drop_slot(&name));
             let create_slot = async { if way_back.is_some() { self.target.change(&create).await } else { Ok(()) } };
             within(args, "complete the switch", try_join(seal, create_slot)).await?;
-            within(args, "add the remaining checks", self.target.with_priority(self.complete_schema(record))).await?;
             Ok(Prepared { stopped_at, compared_in })
         };
         let switch = async {
@@ -281,7 +290,7 @@ impl Migration {
         Err(failure)
     }
 
-    /// Returns to the phase before a switch that was not concluded.
+    /// Returns to the phase before a switch that was not concluded, and completes the schema after one that was.
     pub(super) async fn undo_switch(&self, record: &mut Record) -> Result<()> {
         match record.phase {
             Phase::Switching => {
@@ -293,6 +302,7 @@ impl Migration {
                 self.target.set(READ_ONLY, false).await?;
                 record.enter(Phase::Switched, None, &self.target).await
             }
+            Phase::Switched => self.complete_schema(record).await,
             _ => Ok(()),
         }
     }

@@ -44,6 +44,12 @@ impl Migration {
     /// Fails if PostgreSQL could not apply the changes of one of `tables`.
     pub(super) async fn check_way_back(&self, tables: &[Table]) -> Result<()> {
         let source = &self.source.server;
+        // A subscriber checks the domains of all columns of an updated row, also of those that keep an old value.
+        let unvalidated = "SELECT contypid::regtype FROM pg_constraint WHERE contypid <> 0 AND NOT convalidated";
+        if let Some(domain) = source.run(unvalidated).await?.concat().first() {
+            let problem = format!("PostgreSQL could reject updates for a NOT VALID check of the domain {domain}");
+            return Err(Failure::new(format!("{problem}\nhint: validate that check, or drop it")));
+        }
         for table in tables.iter().filter(|table| !table.has_key()) {
             if table.has_generated_key {
                 let name = &table.name;
