@@ -47,7 +47,7 @@ async fn apply(session: &Shared, effect: Effect, args: &[Datum], context: &ExecC
     // A portal evaluates its expressions as rows are fetched, which can be long after its statement. The statement of
     // an administrator has not read the current privileges, which a referential action of another role needs.
     let is_resumed = context.env.statement_time != session.activity.lock().statement_time;
-    let is_outdated = (is_resumed || context.env.is_for_other_role()) && !session.roles().is_admin(&context.env.user);
+    let is_outdated = is_resumed || (context.env.is_for_other_role() && !session.roles().is_admin(&context.env.user));
     let current = if is_outdated { Some(Box::pin(session.with_current_privileges(&context.env)).await?) } else { None };
     let (env, void) = (current.as_ref().unwrap_or(&context.env), || Datum::text(""));
     match (effect, args) {

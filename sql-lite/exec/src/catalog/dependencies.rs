@@ -12,7 +12,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_sql_types::error::Result;
-use flotilla_sql_types::schema::{ColumnId, Descriptor, Domain, Oid, Snapshot, StoredExpr, Table, UserType};
+use flotilla_sql_types::schema::{
+    ColumnDefault, ColumnId, Descriptor, Domain, Index, Oid, Snapshot, StoredExpr, Table, UserType,
+};
 
 /// Fails with a serialization failure if one of `dependents` has gained a reference to a relation or column that was
 /// dropped or changed incompatibly. `base` is the catalog before both schema changes, and `changed` is the catalog
@@ -22,7 +24,9 @@ pub(super) fn check<'a>(
     base: &Snapshot,
     changed: &Snapshot,
 ) -> Result<()> {
-    for (relation, column) in dependents.flat_map(|new| added(base.get(new.header().id), new)) {
+    let dependents = Vec::from_iter(dependents);
+    check_computed(&dependents, base, changed)?;
+    for (relation, column) in dependents.iter().flat_map(|new| added(base.get(new.header().id), new)) {
         if let Some(old) = base.get(relation)
             && is_broken(old, changed.get(relation), column)
         {
@@ -38,6 +42,39 @@ pub(super) fn check<'a>(
         }
     }
     Ok(())
+}
+
+/// Fails if a new index or generated column applies a domain that has gained a constraint, even a `NOT VALID` one.
+fn check_computed(dependents: &[&Descriptor], base: &Snapshot, changed: &Snapshot) -> Result<()> {
+    let mut pending = Vec::new();
+    for dependent in dependents {
+        if let Descriptor::Table(table) = dependent {
+            let old = base.table(table.header.id).map(|old| computed_types(old)).unwrap_or_default();
+            pending.extend(&computed_types(table) - &old);
+        }
+    }
+    let mut seen = BTreeSet::new();
+    while let Some(id) = pending.pop() {
+        let known = base.get(id).or_else(|| dependents.iter().copied().find(|it| it.header().id == id));
+        let Some(descriptor @ Descriptor::Type(old)) = known.filter(|_| seen.insert(id)) else { continue };
+        if let Some((old, new)) = old.domain().zip(changed.user_type(id).and_then(|new| new.domain())) {
+            let has_new_check = new.checks.iter().any(|check| old.checks.iter().all(|it| it.id != check.id));
+            if has_new_check || (new.not_null && !old.not_null) {
+                return Err(descriptor.conflict());
+            }
+        }
+        pending.extend(descriptor.used_types());
+    }
+    Ok(())
+}
+
+/// Returns the types that the indexes and the generated columns of `table` cast to.
+pub fn computed_types(table: &Table) -> BTreeSet<Oid> {
+    let generated = table.columns.iter().filter_map(|column| match &column.default {
+        Some(ColumnDefault::Generated(expr)) => Some(expr),
+        _ => None,
+    });
+    table.indexes.iter().flat_map(Index::expressions).chain(generated).flat_map(StoredExpr::types).collect()
 }
 
 /// Returns whether one of the [`dependencies`] of `descriptor` is temporary.

@@ -61,7 +61,7 @@ mod window;
 pub use self::advisory::{AdvisoryKey, AdvisoryLocks, AdvisorySavepoint};
 pub use self::cache::Catalog;
 pub use self::cache::CatalogTotals;
-pub use self::dependencies::depends_on_temporary;
+pub use self::dependencies::{computed_types, depends_on_temporary};
 pub use self::dependents::describe_role_dependents;
 pub use self::dependents::role_dependents;
 pub use self::history::DescriptorHistory;

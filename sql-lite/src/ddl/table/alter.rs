@@ -2,7 +2,7 @@
 //! Only the type changes run together, because each `USING` clause must see the original row, and so do the changes of
 //! storage parameters.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flotilla_sql_exec::catalog::LockMode;
@@ -13,8 +13,8 @@ use flotilla_sql_planner::introspection::resolve_type;
 use flotilla_sql_planner::plan::{Expr, ExprKind, Var};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{
-    Check, Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, Fragment, Index, KeyPart, Oid,
-    Relation, StoredExpr, Table, quote_identifier,
+    Check, Column, ColumnAnnotations, ColumnDefault, ColumnId, DeclaredType, Descriptor, ForeignKey, Fragment, Index,
+    KeyPart, Oid, Relation, StoredExpr, Table, quote_identifier,
 };
 use flotilla_sql_types::value::{BaseType, DefaultFormatIn, Type, is_noop_cast, to_text};
 use flotilla_types::Isolation;
@@ -320,7 +320,7 @@ async fn set_identity(editor: &mut Editor<'_>, table: &Table, position: usize, o
 /// Changes the types of columns. The rows are rewritten unless the stored values and index entries stay valid.
 async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTableCmd]) -> Result<()> {
     let (mut typed, mut conversions, mut changed, mut rewrites) = (old.clone(), Vec::new(), BTreeSet::new(), false);
-    let (mut gains_domain, mut retyped) = (false, BTreeMap::new());
+    let (mut gains_domain, mut retyped) = (false, BTreeSet::new());
     for command in commands {
         let NodeEnum::ColumnDef(definition) = tree::child(&command.def)? else { return Err(tree::malformed()) };
         let position = column::position(old, &command.name)?;
@@ -351,7 +351,7 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         rewrites |= is_generated && ty != column.ty;
         // Only a rewrite tells a replication stream whether the text of a value has changed.
         let bases = [column.ty.base, ty.base];
-        retyped.extend((bases[0] != bases[1]).then_some((column.id, ty)));
+        retyped.extend((bases[0] != bases[1]).then_some(column.id));
         rewrites |= bases[0] != bases[1]
             && bases.iter().any(|base| base.is_reg() || matches!(base, BaseType::Float4 | BaseType::Cidr))
             && editor.snapshot().publications(editor.env().database).any(|publication| publication.contains(old));
@@ -362,6 +362,15 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
             ColumnAnnotations { collation, storage: None, compression: None, ..column.annotations.clone() };
         conversions.push((column.id, conversion));
     }
+    // The other table of a foreign key may have pending checks, or be about to validate the key or to change its type.
+    let others: BTreeSet<Oid> = (keys_on(editor, old, &changed).into_iter())
+        .flat_map(|(child, key)| [child, key.referenced_table])
+        .filter(|id| *id != old.header.id)
+        .collect();
+    for id in others {
+        editor.lock(id, LockMode::AccessExclusive).await?;
+        editor.context.catalog.touch(id);
+    }
     let new = rebind_expressions(editor, &typed, &changed)?;
     rewrites |=
         old.indexes.iter().flat_map(Index::expressions).flat_map(StoredExpr::columns).any(|id| changed.contains(&id));
@@ -369,10 +378,12 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         rewrite::rewrite(editor, old, new, &conversions).await?;
     } else {
         let new = editor.put_table(new);
-        let collations =
-            |table: &Table| table.columns.iter().map(|it| it.annotations.collation.clone()).collect::<Vec<_>>();
+        // A domain can have a collation too.
+        let collations = |table: &Table| {
+            Vec::from_iter(table.columns.iter().map(|it| (it.annotations.collation.clone(), it.domain)))
+        };
         // The same text calls other operators for another type. A new length or precision does not matter.
-        let is_retyped = |id: ColumnId| retyped.contains_key(&id);
+        let is_retyped = |id: ColumnId| retyped.contains(&id);
         let is_affected = |check: &Check| {
             check.expr.columns().any(is_retyped)
                 || (check.expr.0.contains(&Fragment::Row) && changed.iter().copied().any(is_retyped))
@@ -388,21 +399,32 @@ async fn change_types(editor: &mut Editor<'_>, old: &Table, commands: &[&AlterTa
         }
     }
 
-    let table = editor.table(old.header.id)?;
-    let has_changed = |columns: &[ColumnId]| columns.iter().any(|id| changed.contains(id));
-    let outgoing = table.foreign_keys.iter().filter(|key| has_changed(&key.columns)).map(|key| (&table, key));
-    let incoming = editor.snapshot().foreign_keys_to(old.header.id);
-    let keys: Vec<_> = outgoing.chain(incoming.filter(|(_, key)| has_changed(&key.referenced_columns))).collect();
-    // Keys of different types are converted for the comparison, and only a wider integer leaves that as it was.
-    let compares_differently = retyped.values().any(|ty| !ty.is_integer());
-    for (child, key) in keys {
-        constraint::check_no_pending(editor, old, key)?;
-        constraint::check_key_types(child, &*editor.table(key.referenced_table)?, key, editor.env())?;
-        if (rewrites || compares_differently) && key.validated {
-            rewrite::validate_foreign_key(editor, child, key).await?;
+    let are_integers = |table: &Table, columns: &[ColumnId]| {
+        columns.iter().all(|id| table.column(*id).is_ok_and(|column| column.ty.is_integer()))
+    };
+    let were_integers = are_integers(old, &Vec::from_iter(retyped.iter().copied()));
+    for (child, key) in keys_on(editor, &*editor.table(old.header.id)?, &changed) {
+        let (child, parent) = (editor.table(child)?, editor.table(key.referenced_table)?);
+        constraint::check_no_pending(editor, old, &key)?;
+        constraint::check_key_types(&child, &parent, &key, editor.env())?;
+        // Keys of different types are converted for the comparison. Only among integers does that change no value.
+        let compares_as_before = retyped.is_empty()
+            || (were_integers && are_integers(&child, &key.columns) && are_integers(&parent, &key.referenced_columns));
+        if key.validated && (rewrites || !compares_as_before) {
+            rewrite::validate_foreign_key(editor, &child, &key).await?;
         }
     }
     Ok(())
+}
+
+/// Returns the foreign keys from and to one of the `columns` of `table`, each with the table that has it.
+fn keys_on(editor: &Editor<'_>, table: &Table, columns: &BTreeSet<ColumnId>) -> Vec<(Oid, ForeignKey)> {
+    let has_any = |used: &[ColumnId]| used.iter().any(|id| columns.contains(id));
+    let outgoing = table.foreign_keys.iter().filter(|key| has_any(&key.columns));
+    let incoming =
+        editor.snapshot().foreign_keys_to(table.header.id).filter(|(_, key)| has_any(&key.referenced_columns));
+    let incoming = incoming.map(|(child, key)| (child.header.id, key.clone()));
+    outgoing.map(|key| (table.header.id, key.clone())).chain(incoming).collect()
 }
 
 /// Binds the `USING` clause, or else the cast of the column.

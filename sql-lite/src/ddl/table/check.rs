@@ -10,7 +10,7 @@ use flotilla_sql_functions::context::{Environment, Progress};
 use flotilla_sql_planner::bind::bind_table;
 use flotilla_sql_planner::plan::{BoundDomain, BoundTable, Node};
 use flotilla_sql_types::error::{Notice, Result, Severity, error};
-use flotilla_sql_types::schema::{ColumnDefault, ColumnId, Fragment, IndexState, Privilege};
+use flotilla_sql_types::schema::{ColumnDefault, ColumnId, Fragment, IndexState, Oid, Privilege};
 use flotilla_sql_types::value::Datum;
 use pg_query::protobuf::RangeVar;
 
@@ -32,7 +32,10 @@ pub(in crate::ddl) async fn check_table(editor: &mut Editor<'_>, name: &RangeVar
     let mut rules = RowRules::new(&target, editor.env());
     let results = scan::compare_indexes(editor.txn(), &target, &positions, &mut rules, editor.env()).await?;
     let mut violations: Vec<_> = rules.violations.iter().map(|(rule, count)| (rule.name(&target), *count)).collect();
-    for key in table.foreign_keys.iter().filter(|key| key.validated) {
+    // The parent of a key that was dropped since the snapshot may be gone.
+    let current = editor.table(id)?;
+    let exists = |key: Oid| current.foreign_keys.iter().any(|it| it.id == key);
+    for key in table.foreign_keys.iter().filter(|key| key.validated && exists(key.id)) {
         let check = scan_for_parents(editor, &table, key, Progress::new("CHECK TABLE", id)).await?;
         violations.push((key.name.clone(), check.count_missing().await? as i64));
     }

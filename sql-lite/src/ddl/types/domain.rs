@@ -7,15 +7,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_sql_exec::catalog::LockMode;
+use flotilla_sql_exec::catalog::{LockMode, computed_types};
 use flotilla_sql_functions::context::Environment;
 use flotilla_sql_planner::bind::{bind_standalone, parse_stored, to_stored};
 use flotilla_sql_planner::introspection::{check_collation, resolve_type};
 use flotilla_sql_planner::plan::{Expr, ExprKind};
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::schema::{
-    Check, Column, ColumnDefault, Descriptor, Domain, Fragment, Header, Index, Oid, Privilege, StoredExpr, Table,
-    TypeDefinition, UserType,
+    Check, Column, Descriptor, Domain, Fragment, Header, Oid, Privilege, StoredExpr, Table, TypeDefinition, UserType,
 };
 use flotilla_sql_types::value::{Category, Datum, Type};
 use pg_query::NodeEnum;
@@ -244,12 +243,7 @@ fn check_not_computed(editor: &Editor<'_>, domain: &Header) -> Result<()> {
     }
     let dependents = domains.iter().flat_map(|domain| snapshot.dependents(*domain));
     for table in dependents.filter_map(|dependent| snapshot.table(dependent.header().id)) {
-        let generated = table.columns.iter().filter_map(|column| match &column.default {
-            Some(ColumnDefault::Generated(expr)) => Some(expr),
-            _ => None,
-        });
-        let expressions = table.indexes.iter().flat_map(Index::expressions).chain(generated);
-        if expressions.flat_map(StoredExpr::types).any(|id| domains.contains(&id)) {
+        if !computed_types(table).is_disjoint(&domains) {
             let (domain, table) = (&domain.name, &table.header.name);
             let user = format!("an index or a generated column of table \"{table}\"");
             return Err(error!(

@@ -34,3 +34,41 @@ fn a_deletion_does_not_miss_a_child_that_is_newer_than_its_snapshot() {
         }
     });
 }
+
+/// The key is `NOT VALID` when the change of type begins, and the open transaction has only used its other table.
+#[test]
+fn a_change_of_type_waits_for_the_other_table_of_a_key() {
+    // The open transaction, the concurrent change, and whether each may commit.
+    let cases = [
+        ("ALTER TABLE c VALIDATE CONSTRAINT k", "ALTER TABLE p ALTER id TYPE numeric USING id + 1", [true, false]),
+        ("ALTER TABLE c ALTER p TYPE numeric", "ALTER TABLE p ALTER id TYPE int", [true, false]),
+        ("INSERT INTO c VALUES (7)", "ALTER TABLE p ALTER id TYPE float8", [false, true]),
+    ];
+    with_stack(move || {
+        let mut sql = SqlCluster::new(1);
+        let [first, second] = [1, 2].map(|node| sql.connect(node));
+        for (level, (open, change, expected)) in LEVELS.into_iter().flat_map(|level| cases.map(|case| (level, case))) {
+            sql.run(&first, "CREATE TABLE p (id numeric PRIMARY KEY); CREATE TABLE c (p int)");
+            sql.run(&first, "INSERT INTO p VALUES (1); INSERT INTO c VALUES (1)");
+            sql.run(&first, "ALTER TABLE c ADD CONSTRAINT k FOREIGN KEY (p) REFERENCES p INITIALLY DEFERRED NOT VALID");
+            sql.run(&first, &format!("BEGIN ISOLATION LEVEL {level}; {open}"));
+            let change = sql.start_and_pause(&second, change);
+            let commits = [sql.try_run(&first, "COMMIT").is_ok(), sql.wait(&change).is_ok()];
+            assert!(commits.iter().zip(expected).all(|(has, may)| may || !has), "{level}, {open}: {commits:?}");
+            sql.run(&first, "DROP TABLE c, p");
+        }
+    });
+}
+
+#[test]
+fn check_table_skips_a_key_whose_parent_was_dropped_after_the_snapshot() {
+    with_stack(|| {
+        let mut sql = SqlCluster::new(1);
+        let [owner, checker] = [1, 2].map(|node| sql.connect(node));
+        sql.run(&owner, "CREATE TABLE p (id int PRIMARY KEY); CREATE TABLE c (p int REFERENCES p); CREATE TABLE o ()");
+        sql.run(&checker, "BEGIN; TABLE o");
+        sql.cluster.run_for(Duration::from_secs(1));
+        sql.run(&owner, "DROP TABLE p CASCADE; TRUNCATE c");
+        sql.run(&checker, "CHECK TABLE c");
+    });
+}

@@ -131,3 +131,24 @@ fn a_snapshot_keeps_the_rows_of_a_region_that_has_been_dropped() {
         assert_eq!(sql.error(&old, "ROLLBACK TO s; DELETE FROM t"), "40001");
     });
 }
+
+#[test]
+fn a_domain_cannot_gain_a_constraint_while_a_table_begins_to_compute_it() {
+    let constraints = ["ALTER DOMAIN d ADD CHECK (VALUE > 0)", "ALTER DOMAIN d ADD CHECK (VALUE > 0) NOT VALID"];
+    let uses = ["CREATE INDEX ON t ((v::d))", "ALTER TABLE t ADD g int GENERATED ALWAYS AS (v::derived) STORED"];
+    with_stack(move || {
+        let mut sql = SqlCluster::new(1);
+        let [first, second] = [1, 2].map(|node| sql.connect(node));
+        let pairs = constraints.into_iter().flat_map(|constraint| uses.map(|used| (constraint, used)));
+        for (open, other) in pairs.flat_map(|(a, b)| [(a, b), (b, a)]) {
+            sql.run(&first, "CREATE DOMAIN d AS int; CREATE DOMAIN derived AS d; CREATE TABLE t (v int)");
+            sql.run(&first, "INSERT INTO t VALUES (-1)");
+            sql.run(&first, &format!("BEGIN; {open}"));
+            let change = sql.start_and_pause(&second, other);
+            let commits = [sql.try_run(&first, "COMMIT").is_ok(), sql.wait(&change).is_ok()];
+            assert_ne!(commits[0], commits[1], "{open}, then {other}");
+            sql.run(&first, "UPDATE t SET v = v; DELETE FROM t");
+            sql.run(&first, "DROP TABLE t; DROP DOMAIN derived, d");
+        }
+    });
+}
