@@ -38,8 +38,10 @@ pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Con
     let priority = if reason == Reason::Diversity { Priority::Balance } else { Priority::Repair };
     let is_optional = matches!(reason, Reason::Diversity | Reason::LowDiskSpace);
     let planner = Planner { cx, view: cx.view, slot, range, rules: cx.view.rules(range), priority, is_optional };
-    if range.stores().any(|store| range.is_unhealthy_on(store)) {
-        return planner.remove_unhealthy(voters, learners);
+    if range.stores().any(|store| range.is_unhealthy_on(store))
+        && let Some(target) = planner.remove_unhealthy(voters.clone(), learners.clone())?
+    {
+        return Ok(target);
     }
     if reason == Reason::LowDiskSpace {
         return planner.shed(&voters);
@@ -128,23 +130,22 @@ impl Planner<'_> {
     }
 
     /// An unhealthy replica is removed first. Its store is then a candidate for the replacement, and may be the only
-    /// one. If there is none, a replica that only has a damaged file stays, because it still votes.
-    fn remove_unhealthy(&self, mut voters: StoreList, mut learners: StoreList) -> Result<ConfTarget, Obstacle> {
+    /// one. If there is none, a replica that only has a damaged file stays, because it still votes. Returns `None`
+    /// if all stay.
+    fn remove_unhealthy(&self, mut voters: StoreList, mut learners: StoreList) -> Result<Option<ConfTarget>, Obstacle> {
         if self.range.details().unhealthy_changed_at.is_some_and(|at| self.cx.now < at + DAMAGE_REPORT_DELAY) {
             return Err(Obstacle::DamageUnknown);
         }
         let healthy: StoreList = self.range.stores().filter(|store| !self.range.is_unhealthy_on(*store)).collect();
-        let has_candidate = self.candidates(&healthy).next().is_some();
+        let healthy_voters: StoreList = voters.iter().copied().filter(|store| healthy.contains(store)).collect();
+        let has_candidate = self.candidates(&healthy_voters).next().is_some();
         let stays = |store: &mut StoreId| {
             healthy.contains(store)
                 || (!has_candidate && self.store(*store).health.is_damaged && !self.store(*store).is_leaving())
         };
         voters.retain(stays);
         learners.retain(stays);
-        if voters.len() + learners.len() == self.range.stores().count() {
-            return Err(Obstacle::NoStore);
-        }
-        Ok(target(voters, learners))
+        Ok((voters.len() + learners.len() < self.range.stores().count()).then(|| target(voters, learners)))
     }
 
     fn next_voters(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
@@ -188,6 +189,7 @@ impl Planner<'_> {
                 let is_leader = self.range.leader == Some(*store);
                 (
                     live_and_staying,
+                    !self.range.is_unhealthy_on(*store),
                     self.fit(&without(&voters, *store)),
                     !self.store(*store).sheds_replicas,
                     is_caught_up,

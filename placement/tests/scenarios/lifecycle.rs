@@ -97,3 +97,15 @@ fn repair_that_keeps_failing_does_not_prevent_a_split() {
     scenario.run(minutes(3));
     assert_eq!(scenario.ranges().count(), 2);
 }
+
+#[test]
+fn damaged_replica_does_not_block_a_forced_decommission() {
+    let mut scenario = Scenario::balanced(&[""; 3], 1);
+    let range = scenario.ranges().next().unwrap().clone();
+    let followers: Vec<_> = range.descriptor.replicas.iter().filter(|it| it.store != range.leader).collect();
+    followers.iter().for_each(|it| scenario.cluster.edit_store(it.store, |store| store.health.is_damaged = true));
+    scenario.edit_ranges(|_, range| range.unhealthy = vec![followers[0].replica]);
+    scenario.set_membership(followers[1].store, FORCED);
+    scenario.run(minutes(5));
+    assert!(scenario.ranges().next().unwrap().descriptor.on_store(followers[1].store).is_none());
+}
