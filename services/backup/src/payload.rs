@@ -163,11 +163,10 @@ pub(crate) enum VerifyScope {
     Chain(BackupId),
 }
 
-/// Resumes the job `id` if it is paused. Returns the state that it had, unless it has finished.
-pub(crate) async fn resume_in(txn: &Transaction, jobs: &Jobs, id: JobId) -> Result<Option<JobState>> {
-    let state = jobs.unfinished_in(txn).await?.iter().find(|job| job.id == id).map(|job| job.state);
-    if state == Some(JobState::Paused) {
+/// Resumes the job `id` if it is paused.
+pub(crate) async fn resume_in(txn: &Transaction, jobs: &Jobs, id: JobId) -> Result<()> {
+    if jobs.unfinished_in(txn).await?.iter().any(|job| job.id == id && job.state == JobState::Paused) {
         jobs.control_in(txn, id, Control::Resume).await?;
     }
-    Ok(state)
+    Ok(())
 }

@@ -210,7 +210,7 @@ pub(crate) async fn set(
 /// Resumes the job of a schedule that no longer needs it. A paused job would not notice, and would keep its slot.
 async fn let_log_job_end(txn: &Transaction, jobs: &Jobs, schedule: Option<Schedule>) -> Result<()> {
     match schedule.and_then(|schedule| schedule.log_job) {
-        Some((job, _)) => resume_in(txn, jobs, job).await.map(drop),
+        Some((job, _)) => resume_in(txn, jobs, job).await,
         None => Ok(()),
     }
 }

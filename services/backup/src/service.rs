@@ -259,7 +259,7 @@ impl Backups {
                 .find(|it| [DEMOTE, RESTORE].contains(&&*it.kind))
             {
                 Some(job) if job.kind == DEMOTE && !job.is_undoing() => {
-                    return resume_in(&txn, &self.jobs, job.id).await.map(|_| job);
+                    return resume_in(&txn, &self.jobs, job.id).await.map(|()| job);
                 }
                 Some(job) => format!("job {} has ranges offline: wait until it has ended", job.id),
                 None if is_continuous => return self.jobs.create_in(&txn, job.clone()).await,

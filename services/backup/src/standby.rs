@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_system::SystemError;
-use flotilla_system::jobs::{JobId, JobState, Jobs};
+use flotilla_system::jobs::{JobId, Jobs};
 use flotilla_system::records::{self, Transaction};
 use flotilla_types::{Key, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -159,9 +159,10 @@ pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOpti
     };
     records::transact(&env.router, env.deadline(), |txn| async move {
         let standby = update_in(&txn, request).await?;
-        if resume_in(&txn, jobs, standby.job).await? == Some(JobState::Cancelling) {
+        if jobs.unfinished_in(&txn).await?.iter().any(|job| job.id == standby.job && job.is_undoing()) {
             return Err(SystemError::Rejected(format!("job {} is being cancelled, and deletes the data", standby.job)));
         }
+        resume_in(&txn, jobs, standby.job).await?;
         Ok(standby)
     })
     .await

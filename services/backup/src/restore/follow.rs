@@ -37,6 +37,14 @@ pub(super) struct Follower<'a> {
     pub(super) work: &'a RestoreWork,
 }
 
+/// Returns whether a promotion without `--force` is pending, although the primary has accepted writes after its time.
+async fn would_lose_writes(collection: &Collection, standby: &Standby) -> Result<bool> {
+    match standby.promotion.filter(|_| !standby.is_forced) {
+        Some(at) => Ok(!standby::has_all_writes(collection, at).await?),
+        None => Ok(false),
+    }
+}
+
 impl Follower<'_> {
     /// Applies changes until the standby is promoted, and returns the checkpoint of [`Stage::BringingOnline`].
     pub(super) async fn run(&self) -> Result<Checkpoint> {
@@ -85,21 +93,15 @@ impl Follower<'_> {
                 .await?
                 .run()
                 .await?;
+        } else if would_lose_writes(collection, &standby).await? {
+            self.withdraw_promotion(&standby).await?;
         } else if let Some(next) = self.next_step(collection, &standby, step).await? {
             // The time of a promotion can be chosen again only until its last step begins.
             if next.is_last || (standby.promotion.is_none() && env.mono() >= *next_check) {
                 self.check_promotion(collection, &checkpoint, next).await?;
                 *next_check = env.mono() + CHECK_INTERVAL;
             }
-            // The primary may take writes again during this wait, so it comes before the last look at its log.
-            if next.is_last {
-                wait_for_clock(env, context, next.at).await?;
-            }
-            if next.is_last && !standby.is_forced && !standby::has_all_writes(collection, next.at).await? {
-                self.withdraw_promotion(&standby).await?;
-            } else {
-                self.begin_up_to_damage(collection, &standby, checkpoint, next).await?;
-            }
+            self.begin_up_to_damage(collection, &standby, checkpoint, next).await?;
         } else {
             env.router.clock().sleep(POLL_INTERVAL).await;
         }
@@ -177,7 +179,13 @@ impl Follower<'_> {
         let view = step.view(env, collection).await?;
         env.router.require_version(ClusterVersion(view.cluster_version))?;
         let remaining = partitions_of(env, &view, env.reload_settings().await?.backup_concurrency as usize);
-        if !step.is_last {
+        if step.is_last {
+            wait_for_clock(env, self.context, step.at).await?;
+            // The primary may have taken writes again during the waits since the last such check.
+            if would_lose_writes(collection, seen).await? {
+                return self.withdraw_promotion(seen).await;
+            }
+        } else {
             let reports =
                 Dispatcher { env, job, collection, work: &Work::Verify, files: &view.files }.run(remaining.clone());
             reports.try_for_each(|_| std::future::ready(Ok(()))).await?;

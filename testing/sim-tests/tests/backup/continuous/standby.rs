@@ -134,9 +134,9 @@ fn stalled_promotion_is_withdrawn_if_the_primary_has_written_again() {
             if is_demoted_again {
                 pair.primary.demote();
             }
+            pair.wait_until(|pair| pair.standby.standby().unwrap().promotion.is_none());
             pair.primary.storage.heal();
             pair.catch_up();
-            assert_eq!(pair.standby.standby().unwrap().promotion, None);
             pair.primary.demote();
             pair.standby.promote(PLANNED);
             assert_eq!(pair.standby.sql("TABLE t"), ["1", "2"]);
