@@ -67,8 +67,16 @@ impl Feed {
     /// Makes `spans` the ones that are followed. Waits until they are resolved up to `up_to`, and returns the timestamp
     /// up to which they all are. Their versions up to `after` are not needed.
     pub(crate) async fn resolve(&mut self, spans: Vec<KeySpan>, after: Timestamp, up_to: Timestamp) -> Timestamp {
-        let mut known = std::mem::take(&mut self.parts);
-        self.parts = spans.into_iter().map(|span| (span.clone(), known.remove(&span).unwrap_or(vec![span]))).collect();
+        let (mut known, router) = (std::mem::take(&mut self.parts), &self.router);
+        let parts = spans.into_iter().map(|span| (known.remove(&span), span)).map(|(parts, span)| async move {
+            let parts = match parts {
+                Some(parts) => parts,
+                // If this were left to the first scan, the parts would begin too late, and each would need another.
+                None => router.divide_by_range(&span, deadline(router)).await.unwrap_or_else(|_| vec![span.clone()]),
+            };
+            (span, parts)
+        });
+        self.parts = join_all(parts).await.into_iter().collect();
         let requests = self.parts.values().flatten().map(|part| self.request(part.clone(), after, up_to));
         let frontiers = join_all(requests.map(|request| self.router.await_recent_changes(request))).await;
         frontiers.into_iter().min().unwrap_or(up_to)

@@ -48,6 +48,7 @@ def run(arguments, stores):
             load.exception()
         name, results, lags = postgres.value("SELECT subname FROM pg_subscription"), {False: [], True: []}, []
         saturate = ["--builtin=simple-update", "--client=32"]
+        count_scans = lambda: sum(node.metric("flotilla_replication_scans_total") for node in servers.cluster.nodes)
         # The first round warms up. The order then lets a trend favour neither.
         for number, is_followed in enumerate((False, *(False, True, True, False) * arguments.repeats)):
             alter = f"ALTER SUBSCRIPTION {name} {'ENABLE' if is_followed else 'DISABLE'}"
@@ -59,10 +60,12 @@ def run(arguments, stores):
             else:
                 # The leaders keep a stream's subscriptions for 20 seconds.
                 time.sleep(25)
+            scans_before = count_scans()
             throughput, samples = measure(flotilla, postgres if is_followed else None, arguments.seconds, *saturate)
             results[is_followed] += [throughput] if number else []
             lags += samples if is_followed else []
-            say(f"{'with' if is_followed else 'without'}: {throughput:.0f}/s, lag up to {max(samples):.1f} s")
+            figures = f"{throughput:.0f}/s, lag up to {max(samples):.1f} s, {count_scans() - scans_before:.0f} scans"
+            say(f"{'with' if is_followed else 'without'}: {figures}")
     before, after = statistics.mean(results[False]), statistics.mean(results[True])
     print(
         f"result copy_seconds={copy_seconds:.0f} migration_tps={rate:.0f} migration_lag_max={max(forward):.1f} "
