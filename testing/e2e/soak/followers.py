@@ -14,7 +14,7 @@ from soak_cluster import FullCluster
 from soak_workload import SoakWorkload
 
 PASSWORD = "only-for-this-test"
-SCHEDULE = ("--continuous", "--every=2m", "--full-every=6m", "--retain=10m")
+SCHEDULE = ("--continuous", "--full-every=6m", "--retain=10m")
 POLL_SECONDS = 10
 # The subscriber keeps the column that the workload adds, converts and drops.
 ITEMS = "CREATE TABLE items (id int PRIMARY KEY, serial bigint UNIQUE, amount int, extra bigint)"
@@ -49,7 +49,7 @@ class Followers:
     def _start_standby(self, stack):
         url = str(self.cluster.stores / "log")
         self.cluster.query("backup", "schedule", "set", "log", url, *SCHEDULE)
-        has_backup = lambda row: row["name"] == "log" and row["last_backup"]
+        has_backup = lambda row: row["schedule"] == "log" and row["last_backup"]
         self.load.wait("the first backup", lambda: any(map(has_backup, self.cluster.query("backup", "schedule", "ls"))))
         stores, settings = self.cluster.stores / "standby", self.cluster.cluster_settings
         self.standby = stack.enter_context(FullCluster(stores, self.timeout, cluster_settings=settings))

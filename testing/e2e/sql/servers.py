@@ -60,7 +60,8 @@ def postgres(dsn, address=":5432", settings=()):
         yield dsn
         return
     with tempfile.TemporaryDirectory(prefix="flotilla-postgres-") as directory:
-        options = {"cwd": directory}
+        # A subscription looks for certificates in the home directory, and fails if it may not read that.
+        options = {"cwd": directory, "env": os.environ | {"HOME": directory}}
         # PostgreSQL does not run as root.
         if os.geteuid() == 0:
             nobody = pwd.getpwnam("nobody")
