@@ -75,14 +75,14 @@ fn run_seed(seed: u64) {
     for at in 0..=count {
         sql.run(&session, &format!("CREATE DOMAIN d{at} AS int"));
     }
-    sql.run(&session, "CREATE TABLE u (k d0); CREATE INDEX ON t ((k::d0)); CREATE VIEW v AS SELECT 1::d0");
+    sql.run(&session, "CREATE TABLE u (k d0); CREATE VIEW v AS SELECT 1::d0");
     for at in 0..count {
         let cast = format!("VALUE::d{}", at + 1);
         let check = format!("(VALUE < 0 AND {cast} < 0) OR {} > 0", nest("abs($)", levels, &cast));
         sql.run(&session, &format!("ALTER DOMAIN d{at} ADD CHECK ({check}) NOT VALID"));
     }
     assert_eq!(sql.run(&session, "SELECT 1::d2"), ["1"], "seed {seed}");
-    for statement in ["TABLE v", "INSERT INTO t VALUES (1)", "INSERT INTO u VALUES (1)"] {
+    for statement in ["TABLE v", "CREATE INDEX ON t ((k::d0))", "INSERT INTO u VALUES (1)"] {
         assert_eq!(sql.error(&session, statement), "54001", "seed {seed}: {statement}");
     }
     sql.run(&session, "SELECT pg_get_viewdef('v'); DROP DOMAIN d0 CASCADE");
