@@ -25,7 +25,6 @@ NEW_STATEMENTS = [
 # `{}` becomes a directory.
 NEW_COMMANDS = [
     "backup schedule set early {} --continuous --retain 1d",
-    "backup create az://container/folder",
     "restore {} --cluster --follow",
     "restore {} --database flotilla --into early",
     "restore {} --table a --table b",
@@ -81,7 +80,9 @@ def check_features(cluster):
                 require(not is_active and "version finalize" in str(error), f"`{statement}` has failed with: {error}")
             if is_active or preparation:
                 connection.execute(undo)
-    for command in [] if is_active else NEW_COMMANDS:
+    # An older node rejects this URL in its own words.
+    azure = ["backup create az://container/folder"] * all(node.binary == BINARY for node in cluster.nodes)
+    for command in [] if is_active else NEW_COMMANDS + azure:
         done = cluster.cli(*command.format(cluster.stores / "early").split(), "--host", node.listen, check=False)
         require(done.returncode and "version finalize" in done.stderr, f"`{command}` has printed: {done.stderr}")
 
