@@ -139,7 +139,7 @@ impl Migration {
         if problems.is_empty() {
             if let Err(failure) = self.check_way_back(&tables).await {
                 let reason = failure.to_string().lines().next().unwrap_or_default().to_owned();
-                report(&format!("warning: there can be no way back, because {reason}. For one, change that first"));
+                report(&format!("warning: there can be no way back, because {reason}. To have one, fix that now"));
             }
             return Ok(());
         }
