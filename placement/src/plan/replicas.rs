@@ -38,10 +38,8 @@ pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Con
     let priority = if reason == Reason::Diversity { Priority::Balance } else { Priority::Repair };
     let is_optional = matches!(reason, Reason::Diversity | Reason::LowDiskSpace);
     let planner = Planner { cx, view: cx.view, slot, range, rules: cx.view.rules(range), priority, is_optional };
-    if range.stores().any(|store| range.is_unhealthy_on(store))
-        && let Some(target) = planner.remove_unhealthy(voters.clone(), learners.clone())?
-    {
-        return Ok(target);
+    if range.stores().any(|store| range.is_unhealthy_on(store)) {
+        return planner.remove_unhealthy(voters, learners);
     }
     if reason == Reason::LowDiskSpace {
         return planner.shed(&voters);
@@ -130,9 +128,9 @@ impl Planner<'_> {
     }
 
     /// An unhealthy replica is removed first. Its store is then a candidate for the replacement, and may be the only
-    /// one. If there is none, a replica that only has a damaged file stays, because it still votes. Returns `None`
-    /// if all stay.
-    fn remove_unhealthy(&self, mut voters: StoreList, mut learners: StoreList) -> Result<Option<ConfTarget>, Obstacle> {
+    /// one. If there is none, a replica that only has a damaged file stays, because it still votes. The range then
+    /// waits for a new store: any other change could only remove replicas, and the quorum may depend on each of them.
+    fn remove_unhealthy(&self, mut voters: StoreList, mut learners: StoreList) -> Result<ConfTarget, Obstacle> {
         if self.range.details().unhealthy_changed_at.is_some_and(|at| self.cx.now < at + DAMAGE_REPORT_DELAY) {
             return Err(Obstacle::DamageUnknown);
         }
@@ -145,7 +143,10 @@ impl Planner<'_> {
         };
         voters.retain(stays);
         learners.retain(stays);
-        Ok((voters.len() + learners.len() < self.range.stores().count()).then(|| target(voters, learners)))
+        if voters.len() + learners.len() == self.range.stores().count() {
+            return Err(Obstacle::NoStore);
+        }
+        Ok(target(voters, learners))
     }
 
     fn next_voters(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
@@ -189,7 +190,6 @@ impl Planner<'_> {
                 let is_leader = self.range.leader == Some(*store);
                 (
                     live_and_staying,
-                    !self.range.is_unhealthy_on(*store),
                     self.fit(&without(&voters, *store)),
                     !self.store(*store).sheds_replicas,
                     is_caught_up,
@@ -236,6 +236,11 @@ impl Planner<'_> {
             }
             Err(Obstacle::NoStore) if is_forced && voters.len() > 1 => {
                 let next = without(voters, leaving);
+                // A damaged leader does not report its own replica, so this one may be the only intact copy.
+                let is_damaged = |store: &StoreId| self.store(*store).health.is_damaged;
+                if store.membership != Membership::Removed && !is_damaged(&leaving) && next.iter().all(is_damaged) {
+                    return Err(Obstacle::NoStore);
+                }
                 let live = next.iter().filter(|store| self.view.is_live(**store)).count();
                 if live * 2 > next.len() { Ok(next) } else { Err(Obstacle::VoterUnreachable) }
             }

@@ -99,13 +99,17 @@ fn repair_that_keeps_failing_does_not_prevent_a_split() {
 }
 
 #[test]
-fn damaged_replica_does_not_block_a_forced_decommission() {
-    let mut scenario = Scenario::balanced(&[""; 3], 1);
-    let range = scenario.ranges().next().unwrap().clone();
-    let followers: Vec<_> = range.descriptor.replicas.iter().filter(|it| it.store != range.leader).collect();
-    followers.iter().for_each(|it| scenario.cluster.edit_store(it.store, |store| store.health.is_damaged = true));
-    scenario.edit_ranges(|_, range| range.unhealthy = vec![followers[0].replica]);
-    scenario.set_membership(followers[1].store, FORCED);
-    scenario.run(minutes(5));
-    assert!(scenario.ranges().next().unwrap().descriptor.on_store(followers[1].store).is_none());
+fn range_with_damaged_stores_keeps_its_voters_until_there_is_a_replacement() {
+    for (leaving, is_reported, replicas) in [(Some(1), true, 3), (Some(2), false, 3), (None, true, 1)] {
+        let mut scenario = Scenario::balanced(&[""; 3], 1);
+        let range = scenario.ranges().next().unwrap().clone();
+        let mut all = range.descriptor.replicas.to_vec();
+        all.sort_by_key(|it| it.store == range.leader);
+        all[..2].iter().for_each(|it| scenario.cluster.edit_store(it.store, |store| store.health.is_damaged = true));
+        scenario.edit_ranges(|_, range| range.unhealthy = Vec::from_iter(is_reported.then_some(all[0].replica)));
+        scenario.cluster.configure(|config| config.policies.default.replicas = replicas);
+        leaving.into_iter().for_each(|position: usize| scenario.set_membership(all[position].store, FORCED));
+        scenario.run(minutes(5));
+        assert_eq!(scenario.ranges().next().unwrap().descriptor.replicas.len(), 3, "{leaving:?}");
+    }
 }
