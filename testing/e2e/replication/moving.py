@@ -293,6 +293,11 @@ def late_surprises(sites, _):
         query("SET statement_timeout = '60s'; INSERT INTO b VALUES (nextval('s'))")
     require(program.process.returncode != 0, f"a switch has succeeded without its locks: {program.tail()}")
 
+    target.query("ALTER DOMAIN mail ADD CONSTRAINT has_at CHECK (true)")
+    expect_failure(sites, migrate("finish"), "already exists", "PostgreSQL takes writes")
+    target.query("ALTER DOMAIN mail DROP CONSTRAINT has_at")
+    query("INSERT INTO b VALUES (0)")
+
     def draw_until_ended():
         with source.connect() as session, contextlib.suppress(psycopg.OperationalError):
             session.execute("SET ROLE NONE")
@@ -306,11 +311,11 @@ def late_surprises(sites, _):
         reader.execute("BEGIN; SELECT FROM a")
         with sites.workspace.server(*migrate("finish")) as program:
             await_text(sites, program, "writes were stopped")
+    require(target.value("SELECT NOT convalidated FROM pg_constraint WHERE conname = 'has_at'"), "a check is missing")
     # The command may have been killed only after it had removed its record.
     sites.workspace.attempt(*migrate("finish"))
     drawing.result(60)
     require(target.value("SELECT nextval('s')") > max(drawn), "a sequence has repeated a value")
-    require(target.value("SELECT NOT convalidated FROM pg_constraint WHERE conname = 'has_at'"), "a check is missing")
 
     expect_failure(sites, migrate("finish", "--database=rehearsal"), "has been migrated already")
     sites.workspace.run(*migrate("abort", "--database=rehearsal"))

@@ -24,7 +24,7 @@ const VERSION_MIN: u32 = 140_000;
 /// The database to which the command connects to create another.
 const MAINTENANCE_DATABASE: &str = "postgres";
 /// The number of statements that create objects in one transaction. The commit of a schema change can take a second.
-const STATEMENTS_PER_TRANSACTION: usize = 200;
+const STATEMENTS_PER_TRANSACTION: u32 = 200;
 /// The size of the messages with the data of `COPY`, in bytes.
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -148,7 +148,7 @@ impl Migration {
 
     /// Creates the tables, and fills them from the snapshot of a new slot.
     pub(super) async fn copy(&self, record: &mut Record) -> Result<()> {
-        self.run_statements(record, STATEMENTS_PER_TRANSACTION).await?;
+        self.run_statements(record, Phase::Copying, STATEMENTS_PER_TRANSACTION).await?;
         let (name, schema) = (&record.name, self.original_schema().await?);
         let truncated = RefCell::new(BTreeSet::new());
         let result = persist(async || {
@@ -261,7 +261,7 @@ impl Migration {
         }
         target.send(Request::CopyDone).await?;
         target.response().await.error.map_or(Ok(()), Err)?;
-        record.commit(&mut target).await.map(|()| true)
+        record.commit(record.phase, &mut target).await.map(|()| true)
     }
 
     /// Adds the indexes and constraints.
@@ -270,23 +270,17 @@ impl Migration {
         let rows = self.target.run(&format!("SELECT sum(greatest(c.reltuples, 0)) FROM {USER_RELATIONS}")).await?;
         // On large tables, a failure must not undo many statements.
         let is_small = rows.concat().concat().parse().is_ok_and(|rows: f64| rows < 100_000.0);
-        self.run_statements(record, if is_small { STATEMENTS_PER_TRANSACTION } else { 1 }).await?;
+        self.run_statements(record, Phase::Indexing, if is_small { STATEMENTS_PER_TRANSACTION } else { 1 }).await?;
         self.target.run("ANALYZE").await?;
         record.enter(Phase::Following, None, &self.target).await
     }
 
-    /// Adds the constraints that wait for the switch.
-    pub(super) async fn complete_schema(&self, record: &Record) -> Result<()> {
-        self.target.with_priority(self.run_statements(record, STATEMENTS_PER_TRANSACTION)).await
-    }
-
-    /// Runs the statements of the schema that are due in the record's phase, `count` in each transaction. Creates the
-    /// roles that they need.
-    async fn run_statements(&self, record: &Record, count: usize) -> Result<()> {
+    /// Runs the statements of the schema that are due in `phase`, `count` in each transaction, which also stores that
+    /// phase. Creates the roles that they need.
+    pub(super) async fn run_statements(&self, record: &Record, phase: Phase, count: u32) -> Result<()> {
         let due = format!(
-            "SELECT number, sql FROM flotilla_migration.statements WHERE due_in = '{:?}' \
-             ORDER BY number LIMIT {count} FOR UPDATE",
-            record.phase
+            "SELECT number, sql FROM flotilla_migration.statements WHERE due_in = '{phase:?}' \
+             ORDER BY number LIMIT {count} FOR UPDATE"
         );
         let bar = progress::bar(None, false);
         bar.enable_steady_tick(Duration::from_millis(200));
@@ -307,7 +301,7 @@ impl Migration {
                 bar.suspend(|| report(&format!("created the role {role}, which cannot log in and has no members")));
                 return Ok(true);
             }
-            record.commit(&mut session).await.map(|()| !statements.is_empty())
+            record.commit(phase, &mut session).await.map(|()| !statements.is_empty())
         };
         while persist(&run_next).await? {}
         bar.finish_and_clear();

@@ -149,9 +149,9 @@ impl Record {
         }
     }
 
-    /// Commits the transaction of `session`, unless another process has taken over.
-    pub(super) async fn commit(&self, session: &mut Session) -> Result<()> {
-        self.replace(self, session).await?;
+    /// Commits the transaction of `session` together with `phase`, unless another process has taken over.
+    pub(super) async fn commit(&self, phase: Phase, session: &mut Session) -> Result<()> {
+        self.replace(&Self { phase, ..self.clone() }, session).await?;
         session.query("COMMIT").await.map(drop)
     }
 

@@ -96,7 +96,7 @@ impl Migration {
                 sequences = Some(locks);
                 prepared
             });
-            self.conclude(&mut record, &mut lock, prepared, Phase::Switched).await?;
+            self.conclude(&mut record, &mut lock, prepared, Phase::Switched, args).await?;
         } else if record.phase == Phase::Returned {
             return Err(Failure::new("the database has moved back to PostgreSQL: run `flotilla migrate back` again"));
         }
@@ -111,7 +111,6 @@ impl Migration {
             if !was_locked {
                 self.source.server.copy_sequences_to(&self.target, true).await?;
             }
-            self.complete_schema(&record).await?;
             report("applications can now write to Flotilla; PostgreSQL is read-only");
             self.remove_from_source(name).await?;
             if !self.has_subscription(name).await? {
@@ -132,7 +131,7 @@ impl Migration {
         let (mut record, mut lock) = interruptible(self.take_over()).await?;
         if record.phase == Phase::Switched {
             let prepared = interruptible(self.prepare_postgres(&mut record, args)).await;
-            self.conclude(&mut record, &mut lock, prepared, Phase::Returned).await?;
+            self.conclude(&mut record, &mut lock, prepared, Phase::Returned, args).await?;
         }
         interruptible(self.clean_up(&record)).await
     }
@@ -257,16 +256,31 @@ impl Migration {
         lock: &mut Session,
         prepared: Result<Prepared>,
         phase: Phase,
+        args: SwitchArgs,
     ) -> Result<()> {
+        let reload =
+            async |record: &Record| persist(async || record.reload(&mut self.target.connect().await?).await).await;
         let old = if phase == Phase::Switched { self.source.server.name } else { self.target.name };
         let failure = match prepared {
             Ok(Prepared { stopped_at, compared_in }) => {
                 let unknown =
                     |failure| Failure::new(format!("{failure}\n{old} may be read-only: run the command again"));
-                interruptible(record.enter(phase, None, &self.target)).await.map_err(unknown)?;
-                let (total, checksums) = (stopped_at.elapsed().as_secs_f64(), compared_in.as_secs_f64());
-                report(&format!("writes were stopped for {total:.1} s, of which the checksums took {checksums:.1} s"));
-                return Ok(());
+                // One transaction stores the phase and adds the last checks. Earlier, they could reject changes that
+                // are applied again after a failure. Later, applications could violate them.
+                let enter = self.target.with_priority(self.run_statements(record, phase, u32::MAX));
+                let enter = async { Ok((within(args, "store the switch", enter).await, reload(record).await?)) };
+                let (result, stored) = interruptible(enter).await.map_err(unknown)?;
+                *record = stored;
+                match result {
+                    Err(failure) if record.phase != phase => failure,
+                    _ => {
+                        let (total, checksums) = (stopped_at.elapsed().as_secs_f64(), compared_in.as_secs_f64());
+                        report(&format!(
+                            "writes were stopped for {total:.1} s, of which the checksums took {checksums:.1} s"
+                        ));
+                        return Ok(());
+                    }
+                }
             }
             Err(failure) => failure,
         };
@@ -278,8 +292,7 @@ impl Migration {
                 self.source.server.unlock(&record.name).await?;
             }
             report("the switch has failed; undoing its steps");
-            let mut record = persist(async || record.reload(&mut self.target.connect().await?).await).await?;
-            self.undo_switch(&mut record).await
+            self.undo_switch(&mut reload(record).await?).await
         };
         report(&match interruptible(undo).await {
             Ok(()) if phase == Phase::Switched => format!("{old} takes writes; run `flotilla migrate` to follow it"),
@@ -290,7 +303,7 @@ impl Migration {
         Err(failure)
     }
 
-    /// Returns to the phase before a switch that was not concluded, and completes the schema after one that was.
+    /// Returns to the phase before a switch that was not concluded.
     pub(super) async fn undo_switch(&self, record: &mut Record) -> Result<()> {
         match record.phase {
             Phase::Switching => {
@@ -302,7 +315,6 @@ impl Migration {
                 self.target.set(READ_ONLY, false).await?;
                 record.enter(Phase::Switched, None, &self.target).await
             }
-            Phase::Switched => self.complete_schema(record).await,
             _ => Ok(()),
         }
     }
