@@ -207,7 +207,7 @@ impl Client {
         Err(self.invalid_request("this request cannot be fenced: use a client without fences"))
     }
 
-    fn invalid_request(&self, message: &str) -> Error {
+    pub(crate) fn invalid_request(&self, message: &str) -> Error {
         let (message, node) = (message.to_owned(), self.shared.pool.first().address.clone());
         Error::Rejected { reason: Reason::Invalid, message, node, retry_after: None, conflict: None }
     }

@@ -205,6 +205,7 @@ def interrupt_storage(primary, standby, storage):
 
 def promote(standby, *options):
     """Returns the time of the promotion, and the seconds until the cluster has accepted a write."""
+    standby.cli("standby", "promote", "--cancel")
     began = time.monotonic()
     at = parse(standby.command("standby", "promote", *options)["as_of"])
     with standby.sql() as connection:

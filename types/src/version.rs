@@ -13,6 +13,20 @@ impl ClusterVersion {
     pub const INITIAL: Self = Self(15);
     /// The version of release 0.2.
     pub const V0_2: Self = Self(16);
+
+    /// Checks that this active version permits a request that needs the version `needed`.
+    ///
+    /// # Errors
+    /// Returns a message for the user if it does not.
+    pub fn require(self, needed: Self) -> Result<(), String> {
+        if self >= needed {
+            return Ok(());
+        }
+        Err(format!(
+            "the request needs cluster version {needed}, but version {self} is active: upgrade all nodes and run \
+             `flotilla version finalize`"
+        ))
+    }
 }
 
 impl Default for ClusterVersion {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_proto::v1::backups_client::BackupsClient;
 use flotilla_proto::v1::{self, restore_backup_request as wire};
-use flotilla_types::{BackupLocation, Timestamp, milliseconds};
+use flotilla_types::{BackupLocation, ClusterVersion, Timestamp, milliseconds};
 use tonic::{Request, Response, Status};
 
 use crate::client::Client;
@@ -51,6 +51,8 @@ pub struct PromoteOptions {
     pub as_of: Option<Timestamp>,
     /// Confirms that a forced promotion without `as_of` should apply the changes that a delay has held back.
     pub latest: bool,
+    /// Withdraws the pending promotion instead, if there is one. Fails if the standby is already promoting.
+    pub cancel: bool,
 }
 
 /// The part of a backup that [`Client::restore`] restores.
@@ -178,6 +180,9 @@ impl Client {
         options: RestoreOptions,
     ) -> Result<v1::Job, Error> {
         let RestoreOptions { as_of, without_localities, follow } = options;
+        if follow.is_some() || matches!(target, RestoreTarget::Tables(_) | RestoreTarget::Database { .. }) {
+            self.require_version(ClusterVersion::V0_2).await?;
+        }
         let BackupLocation { url, key_file } = location.into();
         let (id, target, as_of) = (self.request_id().await?, Some(target.into()), as_of.map(Into::into));
         let (request_id, follow_delay_ms) = (Some(bytes_of(id)), follow.map(milliseconds));
@@ -192,6 +197,9 @@ impl Client {
     /// `INVALID` for a bad name or interval, and `WRONG_STATE` if another cluster or schedule has the URL. See also
     /// [`Client::backups`].
     pub async fn set_backup_schedule(&self, name: &str, options: ScheduleOptions) -> Result<v1::BackupSchedule, Error> {
+        if options.continuous {
+            self.require_version(ClusterVersion::V0_2).await?;
+        }
         let request = v1::SetScheduleRequest {
             name: name.to_owned(),
             url: options.location.url,
@@ -237,8 +245,9 @@ impl Client {
     /// # Errors
     /// `WRONG_STATE` before the first load is complete, for a time that the standby cannot reach, and without `force`
     /// unless the primary was demoted. See also [`Client::backups`].
-    pub async fn promote(&self, PromoteOptions { force, as_of, latest }: PromoteOptions) -> Result<v1::Standby, Error> {
-        let request = v1::PromoteRequest { force, as_of: as_of.map(Into::into), latest };
+    pub async fn promote(&self, options: PromoteOptions) -> Result<v1::Standby, Error> {
+        let PromoteOptions { force, as_of, latest, cancel } = options;
+        let request = v1::PromoteRequest { force, as_of: as_of.map(Into::into), latest, cancel };
         self.backup_rpc(Idempotent, request, |mut stub, r| async move { stub.promote(r).await }).await
     }
 
@@ -248,7 +257,15 @@ impl Client {
     /// # Errors
     /// `WRONG_STATE` if there is no continuous backup, or a restore is running. See also [`Error`].
     pub async fn demote(&self) -> Result<v1::Job, Error> {
+        self.require_version(ClusterVersion::V0_2).await?;
         self.backup_rpc(Idempotent, v1::DemoteRequest {}, |mut stub, r| async move { stub.demote(r).await }).await
+    }
+
+    /// Newer nodes check this too. But a request may reach an older one, which would ignore the new fields, and for
+    /// example create an ordinary schedule instead of a continuous one.
+    async fn require_version(&self, version: ClusterVersion) -> Result<(), Error> {
+        let active = ClusterVersion(self.version_status().await?.version);
+        active.require(version).map_err(|message| self.invalid_request(&message))
     }
 
     /// Calls an RPC of the Backups service with retries.

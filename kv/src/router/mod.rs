@@ -269,15 +269,7 @@ impl Router {
     /// # Errors
     /// Returns `Invalid` if it is not.
     pub fn require_version(&self, version: ClusterVersion) -> Result<(), KvError> {
-        let active = self.cluster_version();
-        if active >= version {
-            return Ok(());
-        }
-        let message = format!(
-            "the request needs cluster version {version}, but version {active} is active: upgrade all nodes and run \
-             `flotilla version finalize`"
-        );
-        Err(KvError::Invalid { message })
+        self.cluster_version().require(version).map_err(|message| KvError::Invalid { message })
     }
 
     /// Returns the state of the connection to every other store, ordered by store id.

@@ -80,6 +80,8 @@ pub struct PromoteOptions {
     pub as_of: Option<Timestamp>,
     /// Confirms that a standby with a delay should apply everything that it has held back.
     pub latest: bool,
+    /// Withdraws the pending promotion instead, if there is one.
+    pub cancel: bool,
 }
 
 fn key() -> Key {
@@ -132,6 +134,10 @@ pub(crate) async fn check_promoted(env: &Environment) -> Result<()> {
 
 /// Chooses the time of the promotion, and tells the job. Writes nothing to the storage.
 pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOptions) -> Result<Standby> {
+    if options.cancel {
+        return records::transact(&env.router, env.deadline(), |txn| async move { update_in(&txn, withdraw).await })
+            .await;
+    }
     let standby = read(&env.router, env.deadline()).await?.ok_or_else(no_standby)?;
     let at = match standby.state {
         StandbyState::Loading => {
@@ -166,6 +172,18 @@ pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOpti
         Ok(standby)
     })
     .await
+}
+
+/// The job begins a step only if the promotion is still the one that it has seen, so it need not be told.
+fn withdraw(standby: &mut Standby) -> Result<()> {
+    if standby.state > StandbyState::Following {
+        return Err(SystemError::Rejected(format!(
+            "it is too late to cancel the promotion: keep the old primary read-only, and wait for job {}",
+            standby.job
+        )));
+    }
+    (standby.promotion, standby.is_forced) = (None, false);
+    Ok(())
 }
 
 async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options: PromoteOptions) -> Result<Timestamp> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_client::json::field::time;
 use flotilla_client::{BackupKind, Client, PromoteOptions, RestoreOptions, RestoreTarget, ScheduleOptions, json};
 use flotilla_proto::v1::{self, JobState};
-use flotilla_types::{CLOSED_TIMESTAMP_LAG, ClusterVersion, Timestamp};
+use flotilla_types::{CLOSED_TIMESTAMP_LAG, Timestamp};
 use serde_json::{Value, json};
 
 use super::{jobs, list, show};
@@ -50,18 +50,6 @@ pub(crate) async fn run(client: &Client, command: BackupCommand, output: &mut Ou
     }
 }
 
-/// Newer nodes check this too. But the request may reach an older one, which would ignore the new fields, and for
-/// example create an ordinary schedule instead of a continuous one.
-async fn require_version(client: &Client, version: ClusterVersion) -> Result<(), Failure> {
-    match client.version_status().await?.version {
-        active if active >= version.0 => Ok(()),
-        active => Err(Failure::Usage(format!(
-            "the command needs cluster version {version}, but version {active} is active: upgrade all nodes and run \
-             `flotilla version finalize`"
-        ))),
-    }
-}
-
 pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     if !args.into.is_empty() && args.into.len() != args.table.len().max(1) {
         return Err(Failure::Usage("give --into once, or once for each --table".to_owned()));
@@ -85,9 +73,6 @@ pub(crate) async fn restore(client: &Client, args: Restore, output: &mut Output<
     };
     let (as_of, follow) =
         (args.as_of.or(args.before.map(time_before)), args.follow.then(|| args.delay.unwrap_or_default()));
-    if args.follow || matches!(target, RestoreTarget::Tables(_) | RestoreTarget::Database { .. }) {
-        require_version(client, ClusterVersion::V0_2).await?;
-    }
     let options = RestoreOptions { as_of, without_localities: args.without_localities, follow };
     let job = client.restore(args.location, target, options).await?;
     if args.follow && !args.no_wait {
@@ -115,13 +100,14 @@ pub(crate) async fn standby(
             }
             show(output, &STANDBY_FIELDS, &object).map(|()| Outcome::Done)
         }
-        StandbyCommand::Demote => {
-            require_version(client, ClusterVersion::V0_2).await?;
-            report_lasting_job(client, &client.demote().await?, output).await
-        }
-        StandbyCommand::Promote { force, as_of, before, latest } => {
-            let standby =
-                client.promote(PromoteOptions { force, as_of: as_of.or(before.map(time_before)), latest }).await?;
+        StandbyCommand::Demote => report_lasting_job(client, &client.demote().await?, output).await,
+        StandbyCommand::Promote { force, as_of, before, latest, cancel } => {
+            let as_of = as_of.or(before.map(time_before));
+            let standby = client.promote(PromoteOptions { force, as_of, latest, cancel }).await?;
+            if cancel {
+                print_stderr("no promotion is pending");
+                return Ok(Outcome::Done);
+            }
             if force {
                 print_stderr("the old primary does not know of this: keep all clients away from it");
             }
@@ -129,7 +115,7 @@ pub(crate) async fn standby(
             let outcome = tokio::select! {
                 outcome = report_job(client, &job, at, false, output) => outcome?,
                 () = withdrawal(client) => {
-                    print_stderr("the promotion is withdrawn, because the primary has accepted writes again");
+                    print_stderr("the promotion is withdrawn: it was cancelled, or the primary has accepted writes again");
                     Outcome::of(false)
                 }
             };
@@ -248,9 +234,6 @@ fn backup_object(backup: &v1::Backup) -> Value {
 async fn schedule(client: &Client, command: ScheduleCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let schedules = match command {
         ScheduleCommand::Set { name, location, every, continuous, full_every, retain } => {
-            if continuous {
-                require_version(client, ClusterVersion::V0_2).await?;
-            }
             let full_interval = full_every.unwrap_or(every.unwrap_or_default().max(DAY));
             let (location, interval) = (location.into(), every.unwrap_or(full_interval));
             let options = ScheduleOptions { location, interval, full_interval, retention: retain, continuous };

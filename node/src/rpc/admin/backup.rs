@@ -195,9 +195,9 @@ impl backups_server::Backups for BackupService {
 
     async fn promote(&self, request: Request<v1::PromoteRequest>) -> RpcResult<v1::Standby> {
         audit::describe_message(&request);
-        let local = |backups: Backups, v1::PromoteRequest { force, as_of, latest }, on: OnDriver| async move {
-            let standby =
-                backups.promote(PromoteOptions { force, as_of: as_of.map(Into::into), latest }, on.deadline).await?;
+        let local = |backups: Backups, v1::PromoteRequest { force, as_of, latest, cancel }, on: OnDriver| async move {
+            let options = PromoteOptions { force, as_of: as_of.map(Into::into), latest, cancel };
+            let standby = backups.promote(options, on.deadline).await?;
             Ok(standby_message(standby, records::now(&on.router)))
         };
         self.run(request, local, |mut stub, r| async move { stub.promote(r).await }).await

@@ -16,7 +16,7 @@ use crate::backup::harness::{BackupCluster, CONFIG, GATEWAY, HOUR, OTHER_GATEWAY
 use crate::backup::schedules::{NAME, schedule};
 use crate::backup::storage::MemoryStorage;
 
-pub(super) const FORCE: PromoteOptions = PromoteOptions { force: true, as_of: None, latest: false };
+pub(super) const FORCE: PromoteOptions = PromoteOptions { force: true, as_of: None, latest: false, cancel: false };
 
 pub(crate) fn cluster(rule: Option<SafetyRule>, seed: u64, txn: TxnConfig, storage: MemoryStorage) -> BackupCluster {
     let watch = WatchConfig { batch_bytes: CONFIG.file_bytes, memory_max: 4 << 20, ..WatchConfig::default() };

@@ -22,7 +22,7 @@ use crate::backup::schedules::delete;
 use crate::backup::storage::{Fault, MemoryStorage, Operation, is_data};
 use crate::coordination::harness::puts;
 
-const PLANNED: PromoteOptions = PromoteOptions { force: false, as_of: None, latest: false };
+const PLANNED: PromoteOptions = PromoteOptions { force: false, as_of: None, latest: false, cancel: false };
 const BULK: &str = "SET flotilla.bulk_batch_rows = 4;";
 
 #[test]
@@ -140,6 +140,31 @@ fn stalled_promotion_is_withdrawn_if_the_primary_has_written_again() {
             pair.primary.demote();
             pair.standby.promote(PLANNED);
             assert_eq!(pair.standby.sql("TABLE t"), ["1", "2"]);
+        });
+    }
+}
+
+#[test]
+fn promotion_can_be_cancelled_until_its_last_step() {
+    for options in [PLANNED, FORCE] {
+        with_stack(move || {
+            let (mut sim, cancel) = (primary(None), PromoteOptions { cancel: true, ..PLANNED });
+            sim.sql("CREATE TABLE t AS SELECT 1");
+            let pair = &mut Pair::following(sim, None, Duration::ZERO);
+            pair.primary.demote();
+            pair.catch_up();
+            pair.primary
+                .storage
+                .inject(|operation, path| (operation == Operation::Get && is_data(path)).then_some(Fault::LoseRequest));
+            pair.standby.request_promotion(options).unwrap();
+            pair.wait_until(|pair| pair.status().contains("retrying"));
+            pair.standby.request_promotion(cancel).unwrap();
+            pair.primary.storage.heal();
+            pair.wait_until(|pair| !pair.status().contains("retrying"));
+            pair.catch_up();
+            assert_eq!(pair.standby.standby().unwrap().state, StandbyState::Following);
+            pair.standby.promote(options);
+            assert_contains(pair.standby.request_promotion(cancel).unwrap_err(), "too late");
         });
     }
 }
