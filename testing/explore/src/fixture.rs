@@ -67,7 +67,8 @@ impl Fixture {
         let common = "tag int, region text NOT NULL DEFAULT gateway_region(), version int DEFAULT 0";
         this.prepare("ALTER DATABASE flotilla WITH regions = 'us,eu,asia' survive = 'region'");
         this.prepare(&format!(
-            "CREATE TABLE parent (id int PRIMARY KEY, code int UNIQUE, {common}) {parent};
+            "CREATE DOMAIN code AS int;
+             CREATE TABLE parent (id int PRIMARY KEY, code code UNIQUE, {common}) {parent};
              CREATE TABLE child (id int PRIMARY KEY, parent_id int, {common},
                  label varchar DEFAULT 'Label', note varchar DEFAULT 'Note') {child};
              CREATE TABLE ledger (id int PRIMARY KEY, amount int);

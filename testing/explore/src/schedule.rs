@@ -158,6 +158,9 @@ pub(crate) enum Statement {
     IndexConcurrently,
     AddForeignKey,
     AddCheck,
+    ConstrainDomain,
+    /// Gives parent 1 another key.
+    RetypeParent,
     Rewrite,
     SwapNames,
     ChangeLocality,

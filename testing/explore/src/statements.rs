@@ -83,6 +83,16 @@ impl Statement {
                 constrain("ALTER TABLE child ADD FOREIGN KEY (parent_id) REFERENCES parent", Constraint::ForeignKey)
             }
             Self::AddCheck => constrain("ALTER TABLE parent ADD CHECK (id <> 3)", Constraint::NoThirdParent),
+            Self::ConstrainDomain => constrain("ALTER DOMAIN code ADD CHECK (VALUE <> 3)", Constraint::NoThirdParent),
+            Self::RetypeParent => {
+                let key = "USING CASE id WHEN 1 THEN 9 ELSE id END";
+                let version = "version TYPE bigint USING version + 1";
+                let change = format!("ALTER id TYPE bigint {key}, ALTER code TYPE code {key}, ALTER {version}");
+                vec![
+                    Step::new(format!("SET CONSTRAINTS ALL IMMEDIATE; ALTER TABLE parent {change}"), Effect::None),
+                    Step::new(format!("SELECT {} FROM parent", Parent.columns()), Effect::Write(Parent)),
+                ]
+            }
             Self::Rewrite => {
                 vec![Step::new(format!("ALTER TABLE parent ADD column_{tag} float DEFAULT random()"), Effect::None)]
             }
