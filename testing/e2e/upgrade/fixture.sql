@@ -51,3 +51,6 @@ INSERT INTO shop.samples (id) VALUES ('80000000-0000-0000-0000-000000000000');
 
 GRANT USAGE ON SCHEMA shop TO clerk;
 GRANT SELECT ON shop.orders TO clerk;
+
+CREATE USER follower REPLICATION;
+CREATE PUBLICATION shop FOR TABLE shop.orders, shop.customers;

@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
 """Opens the store and restores the backup that each release has written, and compares their contents with its record.
 
-Each folder in fixtures/ is named after a release. It holds `store.tar.xz`, `backup.tar.xz` and `contents.json`. With
---write, this script creates such a folder with the current build. Never change the folder of a published release.
+Each folder in fixtures/ is named after a release. It holds `contents.json`, `store.tar.xz`, `backup.tar.xz` and, from
+0.2 on, the continuous backup `log.tar.xz`. With --write, this script creates such a folder with the current build.
+Never change the folder of a published release.
 """
 
 import argparse
+import datetime
 import json
 import os
 import pathlib
@@ -28,6 +30,9 @@ PASSWORD, QUEUE, TOPIC, SUBSCRIPTION = "the password of ann", "mail", "news", "a
 # The longest TTL that etcd accepts.
 LEASE, LEASE_SECONDS = 4711, 9_000_000_000
 TABLES = ("shop.customers", "shop.orders", "shop.samples")
+PUBLISHED = "SELECT pubname, tablename FROM pg_publication_tables"
+REPLICATION_ROLES = "SELECT rolname FROM pg_roles WHERE rolreplication AND NOT rolsuper"
+SLOTS = "SELECT slot_name, database FROM pg_replication_slots WHERE slot_name = 'shop'"
 # The reserve is empty space, and RocksDB's logs describe the machine.
 OMITTED_FILES = ("reserve", "LOG")
 
@@ -58,6 +63,7 @@ def write_first_part(cluster):
     with cluster.connect(cluster.nodes[0]) as connection:
         connection.execute((HERE / "fixture.sql").read_text())
         connection.execute("ANALYZE shop.orders")
+        connection.execute("SELECT pg_create_logical_replication_slot('shop', 'pgoutput')")
     cluster.cli("queue", "put", QUEUE, "complete", "dead", "first")
     claim = messaging_pb2.ClaimRequest(queue=QUEUE, tasks_max=2, lease_ms=600_000, request_id=request_id())
     complete, dead = (task.claim for task in cluster.api.call("Queues.Claim", claim).tasks)
@@ -97,6 +103,9 @@ def read_contents(cluster):
             contents[table] = [text for (text,) in rows(connection, f"SELECT t::text FROM {table} t ORDER BY 1")]
         for table in TABLES:
             contents[f"indexes of {table}"] = sorted(map(list, rows(connection, f"CHECK TABLE {table}")))
+        contents["publications"] = sorted(map(list, rows(connection, PUBLISHED)))
+        contents["slots"] = list(map(list, rows(connection, SLOTS)))
+        contents["replication roles"] = list(map(list, rows(connection, REPLICATION_ROLES)))
     (user,) = (user for user in cluster.query("user", "ls") if user["name"] == "ann")
     contents["roles of ann"] = user["roles"]
     tasks = cluster.api.call("Queues.Claim", messaging_pb2.ClaimRequest(queue=QUEUE, tasks_max=10)).tasks
@@ -163,21 +172,28 @@ def unpack(archive, directory):
 
 
 def write(fixture, stores, timeout):
-    """Writes a store with data in both SSTs and the Raft log, and a chain of a full and an incremental backup."""
+    """Writes a store with data in both SSTs and the Raft log, and two chains of backups of the same contents."""
     fixture.mkdir(parents=True, exist_ok=True)
     with single_node(stores / "source", timeout) as cluster:
-        (node,), backup = cluster.nodes, stores / "backup"
+        (node,), backup, log = cluster.nodes, stores / "backup", stores / "log"
         write_first_part(cluster)
         cluster.cli("backup", "create", backup)
         # A graceful stop flushes the memtables, and a kill leaves the later writes to be replayed from the log.
         cluster.stop_gracefully(node)
         node.start()
         cluster.wait_until_healthy()
+        cluster.cli("backup", "schedule", "set", "log", log, "--continuous", "--retain=1d")
+        cluster.wait("the first backup", lambda: cluster.query("backup", "schedule", "ls")[0]["last_backup"])
         write_second_part(cluster)
+        # Times in RFC 3339 sort as text.
+        written = datetime.datetime.now(datetime.timezone.utc).isoformat()
+        cluster.wait("the log to have all writes", lambda: cluster.query("backup", "ls", str(log))[-1]["to"] > written)
+        cluster.cli("backup", "schedule", "rm", "log")
         cluster.cli("backup", "create", backup, "--incremental")
         node.kill()
         pack(node.store, fixture / "store.tar.xz")
         pack(backup, fixture / "backup.tar.xz")
+        pack(log, fixture / "log.tar.xz")
         node.start()
         cluster.wait_until_healthy()
         (fixture / "contents.json").write_text(json.dumps(read_contents(cluster), indent=1, ensure_ascii=False) + "\n")
@@ -185,16 +201,18 @@ def write(fixture, stores, timeout):
 
 
 def check(fixture, kind, stores, timeout):
-    """Checks the fixture's "store" or "backup"."""
+    """Checks the fixture's "store", "backup" or "log"."""
     cluster, name = single_node(stores / fixture.name / kind, timeout), f"the {kind} of {fixture.name}"
     directory = cluster.nodes[0].store if kind == "store" else cluster.stores / "backup"
     unpack(fixture / f"{kind}.tar.xz", directory)
     with cluster:
-        if kind == "backup":
+        if kind != "store":
             cluster.cli("restore", directory, "--cluster")
             cluster.wait_until_healthy()
         found = read_contents(cluster)
         for part, expected in json.loads((fixture / "contents.json").read_text()).items():
+            # Backups have no slots.
+            expected = [] if part == "slots" and kind != "store" else expected
             require(found.get(part) == expected, f"{name} differs in '{part}':\n{found.get(part)}\nis not\n{expected}")
         check_usable(cluster)
     journal = Journal(cluster.stores / "journal.txt")
@@ -207,7 +225,7 @@ def run(arguments, stores):
     stores = pathlib.Path(stores).resolve()
     if arguments.write:
         write(FIXTURES / arguments.write, stores, arguments.timeout)
-    cases = [(fixture, kind) for fixture in sorted(FIXTURES.iterdir()) for kind in ("store", "backup")]
+    cases = [(archive.parent, archive.name.partition(".")[0]) for archive in sorted(FIXTURES.glob("*/*.tar.xz"))]
     futures = [in_background(check, *case, stores, arguments.timeout) for case in cases]
     # Wait for all of them first, so that no node is running when the stores are deleted.
     for error in [future.exception() for future in futures]:
@@ -218,7 +236,7 @@ def run(arguments, stores):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--write", metavar="RELEASE", help="first write the fixtures of this release, such as 0.1")
+    parser.add_argument("--write", metavar="RELEASE", help="first write the fixtures of this release, such as 0.3")
     parser.add_argument("--timeout", type=int, default=300, help="seconds to wait for any one condition (default: 300)")
     return run_script(parser, run, "fixtures")
 
