@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_client::{Client, Options, TxnOptions};
+use flotilla_client::{Client, Discovery, Options, TxnOptions};
 use flotilla_node::observability::reference::{Metric, MetricType};
 use flotilla_proto::v1::{self, kv_client::KvClient};
 use rustix::process::Signal;
@@ -111,9 +111,14 @@ async fn only_faults_are_logged_as_warnings() {
         assert!(warnings(&text).is_empty() && !text.contains("stalled") && !text.contains("private-"), "{text}");
     }
 
+    // The client connects first: once the node has noticed the outage, requests fail fast.
+    let mut options = Options::insecure();
+    options.discovery = Discovery::Never;
+    let client = Client::connect([one.client_address().to_string()], options).await.unwrap();
+    client.put("private-key", "private-value").await.unwrap();
     // To the first node, a stopped process looks like a partition. No range has a quorum now.
     two.signal(Signal::STOP);
-    assert!(!succeeds(&one, "kv put private-key private-value --timeout 3s").await);
+    client.with_timeout(Duration::from_secs(3)).put("private-key", "private-value").await.unwrap_err();
     // On a busy machine, earlier requests may have been slow too.
     let has_failed = |line: &Value| message(line).starts_with("slow request") && line["fields"]["failed"] == true;
     let slow = &one.wait_for_line("the slow request", has_failed).await["fields"];

@@ -107,6 +107,7 @@ fn range_with_damaged_stores_keeps_its_voters_until_there_is_a_replacement() {
         all.sort_by_key(|it| it.store == range.leader);
         all[..2].iter().for_each(|it| scenario.cluster.edit_store(it.store, |store| store.health.is_damaged = true));
         scenario.edit_ranges(|_, range| range.unhealthy = Vec::from_iter(is_reported.then_some(all[0].replica)));
+        scenario.run(minutes(1));
         scenario.cluster.configure(|config| config.policies.default.replicas = replicas);
         leaving.into_iter().for_each(|position: usize| scenario.set_membership(all[position].store, FORCED));
         scenario.run(minutes(5));
