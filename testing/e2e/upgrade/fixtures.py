@@ -105,6 +105,8 @@ def read_contents(cluster):
             contents[f"indexes of {table}"] = sorted(map(list, rows(connection, f"CHECK TABLE {table}")))
         contents["publications"] = sorted(map(list, rows(connection, PUBLISHED)))
         contents["slots"] = list(map(list, rows(connection, SLOTS)))
+        # After a restore, a node has the roles only from its next poll on.
+        cluster.wait("the roles", lambda: rows(connection, "SELECT 1 FROM pg_roles WHERE rolname = 'ann'"))
         contents["replication roles"] = list(map(list, rows(connection, REPLICATION_ROLES)))
     (user,) = (user for user in cluster.query("user", "ls") if user["name"] == "ann")
     contents["roles of ann"] = user["roles"]
