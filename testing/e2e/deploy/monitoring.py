@@ -52,6 +52,8 @@ class Deployment(contextlib.ExitStack):
         self.enter_context(self.cluster)
         self.gateway = self.cluster.add_gateway(self.nodes[0].locality)
         self.cluster.cli("node", "can-stop", "1", "--wait=2m")
+        # Without it, the load of the links is not exported.
+        self.cluster.cli("settings", "set", "placement.link_capacity", "1GiB")
 
     def start_prometheus(self):
         """Starts Prometheus with the example configuration, in which only the targets and intervals are replaced."""
@@ -143,6 +145,7 @@ def check_healthy(deployment):
     for counter in ("watch_events", "checkpoints"):
         growing = f"sum(rate(flotilla_etcd_{counter}_total[20s])) > 0"
         wait_for(growing, lambda: deployment.write_etcd_key() or deployment.holds(growing), 120, pause=1)
+    wait_for("the load of the links", lambda: deployment.holds("flotilla_link_load_ratio"), 120, pause=1)
     processes = [*deployment.nodes, deployment.gateway]
     for process in processes:
         run(["promtool", "check", "metrics"], input=deployment.scrape(process.http))

@@ -74,9 +74,12 @@ def measure(connect, repetitions):
             insert = f'INSERT INTO "{layout}" (n) VALUES (1) RETURNING id'
             (key,) = session.execute(insert).fetchone()
             write = median_ms(lambda: session.execute(insert), repetitions)
+            update = f'UPDATE "{layout}" SET n = n + 1 WHERE id = %s'
+            locking_write = median_ms(lambda: session.execute(update, [key]), repetitions)
             read = median_ms(lambda: session.execute(f'SELECT n FROM "{layout}" WHERE id = %s', [key]), repetitions)
         samples.append(Sample(layout, region, "read", read, predicted["read"]["mean_ms"]))
-        samples.append(Sample(layout, region, "write", write, predicted["sql_write"]["mean_ms"]))
+        samples.append(Sample(layout, region, "insert", write, predicted["mean_ms"]))
+        samples.append(Sample(layout, region, "update", locking_write, predicted["sql_write"]["mean_ms"]))
     return samples
 
 
@@ -96,5 +99,5 @@ def compare(samples):
     return {
         "prediction_error_percent": f"{100 * max(errors):.1f}",
         "global_read_ms": f"{max(of_global['read', region] for region in REGIONS):.2f}",
-        "global_write_round_trips": f"{of_global['write', 'us'] / farthest_ms:.2f}",
+        "global_write_round_trips": f"{of_global['insert', 'us'] / farthest_ms:.2f}",
     }
