@@ -426,7 +426,7 @@ APP_PACKAGES := postgresql pgbouncer prometheus-postgres-exporter conda:gitea=1.
 # What each scenario of testing/e2e/etcd needs. They install etcd and Patroni themselves.
 ETCD_PACKAGES_kubernetes := openssl conda:kubernetes-server=1.34
 ETCD_PACKAGES_patroni := postgresql
-ETCD_PACKAGES := $(foreach scenario,$(or $(SCENARIO),kubernetes patroni),$(ETCD_PACKAGES_$(scenario)))
+ETCD_PACKAGES := $(foreach scenario,$(or $(filter-out all,$(SCENARIO)),kubernetes patroni),$(ETCD_PACKAGES_$(scenario)))
 
 # Make runs this target once per invocation, so it looks at all goals to find the extra packages that they need.
 packages:
