@@ -17,7 +17,7 @@ struct Range {
     /// The newest descriptor, and then those that its healthy members have applied. A member that has missed the commit
     /// of a membership change still needs the quorum of the configuration before it.
     configurations: Vec<RangeDescriptor>,
-    /// The stores whose replica is quarantined or inconsistent.
+    /// The stores whose replica is quarantined or inconsistent, or overlaps one that is quarantined.
     damaged: BTreeSet<StoreId>,
     /// The left range of the merge for which this range is frozen.
     frozen_for: Option<RangeId>,
@@ -44,6 +44,14 @@ impl Majorities {
         let mut ranges: BTreeMap<_, _> = recovery::ranges(world).into_iter().map(|(id, it)| (id, new(it))).collect();
         for (store, node) in healthy.iter().filter_map(|store| Some((*store, world.node(*store)?))) {
             for status in node.raftstore.status() {
+                // The ranges that were split off later get no replica here until the quarantined one is removed.
+                let is_blocked = |range: &&mut Range| {
+                    let newest = &range.configurations[0];
+                    status.is_quarantined
+                        && newest.range != status.descriptor.range
+                        && newest.span.overlaps(&status.descriptor.span)
+                };
+                ranges.values_mut().filter(is_blocked).for_each(|range| range.damaged.extend([store]));
                 let Some(range) = ranges.get_mut(&status.descriptor.range) else { continue };
                 if let Some(MergeState::Frozen { left, .. }) = status.merge {
                     range.frozen_for = Some(left);
