@@ -28,7 +28,9 @@ def chain_of_domains(cluster):
                 break
         require(error and error.sqlstate == TOO_COMPLEX, f"the chain ended with {error!r}")
         # A job evaluates the longest chain that is accepted. It then grows at its other end.
-        connection.execute(f"CREATE INDEX CONCURRENTLY ON chained ((k::chained{number}))")
+        connection.execute(f"CREATE INDEX CONCURRENTLY by_cast ON chained ((k::chained{number}))")
+        # An index would prevent that, but a check does not.
+        connection.execute(f"DROP INDEX by_cast; ALTER TABLE chained ADD CHECK (k::chained{number} > 0)")
         connection.execute(f"ALTER DOMAIN chained0 ADD CHECK ({nest('abs($)', 900, 'VALUE')} > 0)")
         expect_error(connection, "INSERT INTO chained VALUES (1)", TOO_COMPLEX)
         connection.execute("DROP TABLE chained")
