@@ -137,9 +137,10 @@ impl Planner<'_> {
         let healthy: StoreList = self.range.stores().filter(|store| !self.range.is_unhealthy_on(*store)).collect();
         let healthy_voters: StoreList = voters.iter().copied().filter(|store| healthy.contains(store)).collect();
         let has_candidate = self.candidates(&healthy_voters).next().is_some();
+        let current = voters.clone();
         let stays = |store: &mut StoreId| {
-            healthy.contains(store)
-                || (!has_candidate && self.store(*store).health.is_damaged && !self.store(*store).is_leaving())
+            let may_leave = self.store(*store).is_leaving() && self.can_do_without(&current, *store);
+            healthy.contains(store) || (!has_candidate && self.store(*store).health.is_damaged && !may_leave)
         };
         voters.retain(stays);
         learners.retain(stays);
@@ -220,6 +221,14 @@ impl Planner<'_> {
         }
     }
 
+    /// Returns whether damage allows `leaving` to go without a replacement. A range is repaired only while most of its
+    /// voters are intact. The stores tell, because a damaged leader does not report its own replica.
+    fn can_do_without(&self, voters: &[StoreId], leaving: StoreId) -> bool {
+        let rest = without(voters, leaving);
+        let intact = rest.iter().filter(|store| !self.store(**store).health.is_damaged).count();
+        intact * 2 > rest.len() || self.store(leaving).membership == Membership::Removed
+    }
+
     fn replace(&self, voters: &[StoreId], leaving: StoreId) -> Result<StoreList, Obstacle> {
         let store = self.store(leaving);
         let is_forced = matches!(store.membership, Membership::Decommissioning { forced: true } | Membership::Removed);
@@ -234,13 +243,8 @@ impl Planner<'_> {
                 // Any live replica is better than one that is unreachable.
                 if is_weaker && store.state.is_live() && !is_forced { Err(Obstacle::WouldWeaken) } else { Ok(next) }
             }
-            Err(Obstacle::NoStore) if is_forced && voters.len() > 1 => {
+            Err(Obstacle::NoStore) if is_forced && voters.len() > 1 && self.can_do_without(voters, leaving) => {
                 let next = without(voters, leaving);
-                // A damaged leader does not report its own replica, so this one may be the only intact copy.
-                let is_damaged = |store: &StoreId| self.store(*store).health.is_damaged;
-                if store.membership != Membership::Removed && !is_damaged(&leaving) && next.iter().all(is_damaged) {
-                    return Err(Obstacle::NoStore);
-                }
                 let live = next.iter().filter(|store| self.view.is_live(**store)).count();
                 if live * 2 > next.len() { Ok(next) } else { Err(Obstacle::VoterUnreachable) }
             }

@@ -100,17 +100,23 @@ fn repair_that_keeps_failing_does_not_prevent_a_split() {
 
 #[test]
 fn range_with_damaged_stores_keeps_its_voters_until_there_is_a_replacement() {
-    for (leaving, is_reported, replicas) in [(Some(1), true, 3), (Some(2), false, 3), (None, true, 1)] {
+    let cases = (0..12).map(|case| (1 + case / 6, Some(case % 3), case % 2 == 0, 3));
+    for (damaged, leaving, is_reported, replicas) in cases.chain([(2, None, true, 1)]) {
         let mut scenario = Scenario::balanced(&[""; 3], 1);
         let range = scenario.ranges().next().unwrap().clone();
         let mut all = range.descriptor.replicas.to_vec();
         all.sort_by_key(|it| it.store == range.leader);
-        all[..2].iter().for_each(|it| scenario.cluster.edit_store(it.store, |store| store.health.is_damaged = true));
+        for replica in &all[..damaged] {
+            scenario.cluster.edit_store(replica.store, |store| store.health.is_damaged = true);
+        }
         scenario.edit_ranges(|_, range| range.unhealthy = Vec::from_iter(is_reported.then_some(all[0].replica)));
         scenario.run(minutes(1));
         scenario.cluster.configure(|config| config.policies.default.replicas = replicas);
+        scenario.may_weaken = true;
         leaving.into_iter().for_each(|position: usize| scenario.set_membership(all[position].store, FORCED));
         scenario.run(minutes(5));
-        assert_eq!(scenario.ranges().next().unwrap().descriptor.replicas.len(), 3, "{leaving:?}");
+        let expected = if (damaged, leaving) == (1, Some(0)) { 2 } else { 3 };
+        let found = scenario.ranges().next().unwrap().descriptor.replicas.len();
+        assert_eq!(found, expected, "{damaged} damaged, {leaving:?} leaving, reported: {is_reported}");
     }
 }
