@@ -57,7 +57,7 @@ impl CommitPath {
 pub(super) enum Operation {
     Commit,
     StrongRead,
-    /// A request that locks a row or checks that its key is absent, followed by a commit.
+    /// A request that locks a row, followed by a commit.
     SqlWrite,
 }
 

@@ -137,7 +137,7 @@ pub struct ClientLatency {
     pub latency: Latency,
     /// The latency of their strong reads.
     pub read_latency: Latency,
-    /// The latency of a SQL statement that writes one row: a round trip to the leader to lock it, and the commit.
+    /// The latency of a SQL statement that updates one row: a round trip to the leader to lock it, and the commit.
     pub sql_write_latency: Latency,
 }
 
