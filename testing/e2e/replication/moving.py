@@ -255,6 +255,17 @@ def interference(sites, _):
     sites.workspace.run(*migrate("finish"))
     expect_failure(sites, migrate(), "has been migrated already")
 
+    source, _, migrate = small_migration(sites, "late")
+    with source.connect() as session:
+        # This delays the step that makes PostgreSQL read-only.
+        session.execute("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
+        with sites.workspace.server(*migrate("finish")) as program:
+            await_text(sites, program, "writes were stopped")
+            session.execute("CREATE TABLE late AS SELECT 42; COMMIT")
+            program.process.wait(300)
+    require(program.process.returncode and "public.late" in program.tail(), f"a table is lost: {program.tail()}")
+    sites.workspace.run(*migrate("finish"))
+
     source, target, migrate = small_migration(sites, "replaced")
     source.query("ALTER TABLE small ALTER v TYPE int USING v * 100")
     expect_failure(sites, migrate("finish", "--skip-checksums"), "small.v was replaced or rewritten")

@@ -88,8 +88,8 @@ impl Migration {
     pub(super) async fn finish(&self, way_back: Option<&str>, args: SwitchArgs) -> Result<()> {
         self.require_phase(Phase::Following, "the initial copy is not complete: wait for `flotilla migrate`").await?;
         let (mut record, mut lock) = interruptible(self.take_over()).await?;
-        let mut sequences = None;
-        if record.phase == Phase::Following {
+        let (mut sequences, switches) = (None, record.phase == Phase::Following);
+        if switches {
             self.source.server.require_writable().await?;
             let prepared = interruptible(self.prepare_flotilla(&mut record, way_back, args)).await;
             let prepared = prepared.map(|(prepared, locks)| {
@@ -112,6 +112,9 @@ impl Migration {
                 self.source.server.copy_sequences_to(&self.target, true).await?;
             }
             report("applications can now write to Flotilla; PostgreSQL is read-only");
+            if switches {
+                self.check_final_schema().await?;
+            }
             self.remove_from_source(name).await?;
             if !self.has_subscription(name).await? {
                 return self.target.run(state::DROP).await.map(drop);
@@ -124,6 +127,17 @@ impl Migration {
             Ok(())
         })
         .await
+    }
+
+    /// Fails if the source's schema has changed during the switch. No lock prevents the creation of a table.
+    async fn check_final_schema(&self) -> Result<()> {
+        match persist(async || self.original_schema().await?.check(&self.source, None).await).await {
+            Err(Failure::Other(text)) => Err(Failure::new(format!(
+                "the switch is complete, but {}\nhint: repeat that change in Flotilla, and run the command again",
+                text.split("\nhint:").next().unwrap_or_default()
+            ))),
+            result => result.map(drop),
+        }
     }
 
     pub(super) async fn back(&self, args: SwitchArgs) -> Result<()> {
