@@ -205,7 +205,6 @@ def interrupt_storage(primary, standby, storage):
 
 def promote(standby, *options):
     """Returns the time of the promotion, and the seconds until the cluster has accepted a write."""
-    standby.cli("standby", "promote", "--cancel")
     began = time.monotonic()
     at = parse(standby.command("standby", "promote", *options)["as_of"])
     with standby.sql() as connection:
@@ -221,6 +220,7 @@ def switch(primary, standby, acknowledged):
     with Clients(primary, acknowledged):
         standby.wait_until_current()
         standby.require_failure("cut it off from all clients", "standby", "promote")
+        standby.cli("standby", "promote", "--cancel")
         began = time.monotonic()
         primary.command("standby", "demote")
         promote(standby)

@@ -195,8 +195,9 @@ pub enum StandbyCommand {
         /// Apply the changes that --delay has held back, too.
         #[arg(long, conflicts_with_all = ["as_of", "before"])]
         latest: bool,
-        /// Withdraw a promotion that has stalled, so that the standby follows again. Fails if it is too late.
-        #[arg(long, conflicts_with_all = ["force", "latest"])]
+        /// Withdraw a promotion that has stalled, and pause a standby with a delay. Fails if it is too late. A switch
+        /// without --force then needs a new demotion.
+        #[arg(long, conflicts_with_all = ["force", "as_of", "before", "latest"])]
         cancel: bool,
     },
 }

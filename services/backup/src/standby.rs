@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_system::SystemError;
-use flotilla_system::jobs::{JobId, Jobs};
+use flotilla_system::jobs::{Control, JobId, Jobs};
 use flotilla_system::records::{self, Transaction};
 use flotilla_types::{Key, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -57,6 +57,9 @@ pub struct Standby {
     pub promotion: Option<Timestamp>,
     /// Whether that promotion may lose writes. Otherwise it is withdrawn if the primary accepts writes again.
     pub(crate) is_forced: bool,
+    /// When a promotion was last cancelled. The operator then undoes the primary's demotion, which the storage shows
+    /// only later, so an earlier demotion no longer counts.
+    pub(crate) cancelled_at: Option<Timestamp>,
 }
 
 impl Standby {
@@ -135,7 +138,7 @@ pub(crate) async fn check_promoted(env: &Environment) -> Result<()> {
 /// Chooses the time of the promotion, and tells the job. Writes nothing to the storage.
 pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOptions) -> Result<Standby> {
     if options.cancel {
-        return records::transact(&env.router, env.deadline(), |txn| async move { update_in(&txn, withdraw).await })
+        return records::transact(&env.router, env.deadline(), |txn| async move { cancel_in(&txn, env, jobs).await })
             .await;
     }
     let standby = read(&env.router, env.deadline()).await?.ok_or_else(no_standby)?;
@@ -149,7 +152,11 @@ pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOpti
     };
     // The time is printed in milliseconds, and must be exact.
     let at = BackupId::at_or_below(at).timestamp();
+    let cancelled_at = standby.cancelled_at;
     let request = move |standby: &mut Standby| {
+        if standby.cancelled_at != cancelled_at {
+            return Err(SystemError::Rejected("the promotion was cancelled meanwhile".to_owned()));
+        }
         if options.as_of.is_some()
             && (at < standby.target || (at > standby.target && standby.state > StandbyState::Following))
         {
@@ -175,15 +182,21 @@ pub(crate) async fn promote(env: &Environment, jobs: &Jobs, options: PromoteOpti
 }
 
 /// The job begins a step only if the promotion is still the one that it has seen, so it need not be told.
-fn withdraw(standby: &mut Standby) -> Result<()> {
+async fn cancel_in(txn: &Transaction, env: &Environment, jobs: &Jobs) -> Result<Standby> {
+    let mut standby: Standby = txn.get_for_update(&key()).await?.ok_or_else(no_standby)?;
     if standby.state > StandbyState::Following {
         return Err(SystemError::Rejected(format!(
             "it is too late to cancel the promotion: keep the old primary read-only, and wait for job {}",
             standby.job
         )));
     }
-    (standby.promotion, standby.is_forced) = (None, false);
-    Ok(())
+    // The promotion may have resumed a job that was paused to stay behind a mistake.
+    if standby.promotion.take().is_some() && !standby.delay.is_zero() {
+        jobs.control_in(txn, standby.job, Control::Pause).await?;
+    }
+    // This cluster's clock can be behind the primary's.
+    standby.cancelled_at = Some(env.now().max(standby.target)).max(standby.cancelled_at.map(Timestamp::next));
+    txn.put(&key(), &standby).await.map(|()| standby)
 }
 
 async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options: PromoteOptions) -> Result<Timestamp> {
@@ -195,9 +208,12 @@ async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options:
     if let Some(resumed) = log.resumption(reach).filter(|_| options.as_of.is_none()) {
         return Err(collection.gap(reach, resumed));
     }
-    let is_demoted = !options.force && has_all_writes(&collection, reach).await?;
+    let demotion = if options.force { None } else { demotion_before(&collection, reach).await? };
     match options.as_of {
-        None if is_demoted => Ok(reach),
+        None if demotion > standby.cancelled_at => Ok(reach),
+        None if demotion.is_some() => rejected(
+            "this switch was cancelled: on the primary, cancel the job of the demotion, and demote it again".to_owned(),
+        ),
         _ if !options.force => rejected(format!(
             "the primary may still accept writes, and those after {newest} would be lost. For a switch that loses \
              nothing, run `flotilla standby demote` there first. Otherwise stop it or cut it off from all clients, \
@@ -215,15 +231,15 @@ async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options:
     }
 }
 
-/// Returns whether the newest segment says that the primary has accepted no write after `at`.
-pub(crate) async fn has_all_writes(collection: &Collection, at: Timestamp) -> Result<bool> {
+/// Returns the time of the primary's demotion, if the newest segment says that it has accepted no write after `at`.
+pub(crate) async fn demotion_before(collection: &Collection, at: Timestamp) -> Result<Option<Timestamp>> {
     let log = collection.log().await?;
     let reach = log.reach(at);
     match log.cover(reach.prev(), reach).and_then(|mut ids| ids.pop()) {
         Some(last) if log.resumption(reach).is_none() => {
-            Ok(collection.segment(last).await?.demoted_at.is_some_and(|demoted| demoted.timestamp() <= at))
+            Ok(collection.segment(last).await?.demoted_at.map(BackupId::timestamp).filter(|demoted| *demoted <= at))
         }
-        _ => Ok(false),
+        _ => Ok(None),
     }
 }
 

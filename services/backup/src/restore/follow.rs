@@ -40,7 +40,7 @@ pub(super) struct Follower<'a> {
 /// Returns whether a promotion without `--force` is pending, although the primary has accepted writes after its time.
 async fn would_lose_writes(collection: &Collection, standby: &Standby) -> Result<bool> {
     match standby.promotion.filter(|_| !standby.is_forced) {
-        Some(at) => Ok(!standby::has_all_writes(collection, at).await?),
+        Some(at) => Ok(standby::demotion_before(collection, at).await?.is_none()),
         None => Ok(false),
     }
 }

@@ -87,8 +87,17 @@ async fn run(env: &Environment, context: &JobContext) -> Result<()> {
 async fn become_standby(context: &JobContext, url: &str, work: &RestoreWork) -> Result<()> {
     let Some(delay) = work.follow else { return Ok(()) };
     let (job, url, state) = (context.job().id, url.to_owned(), StandbyState::Loading);
-    let record =
-        &Standby { job, url, delay, state, applied: work.as_of, target: work.as_of, promotion: None, is_forced: false };
+    let record = &Standby {
+        job,
+        url,
+        delay,
+        state,
+        applied: work.as_of,
+        target: work.as_of,
+        promotion: None,
+        is_forced: false,
+        cancelled_at: None,
+    };
     context.transact(|txn| async move { standby::create_in(&txn, record).await.map(|()| JobUpdate::default()) }).await
 }
 

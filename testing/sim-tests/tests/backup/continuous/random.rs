@@ -193,6 +193,20 @@ impl Run {
         }
     }
 
+    /// Cancels a promotion at a random point. Unless that is too late, the primary takes writes and is demoted again.
+    fn give_up_switch(&mut self, demotion: JobId) {
+        let (pair, planned) = (&mut self.pair, PromoteOptions::default());
+        pair.standby.request_promotion(planned).unwrap();
+        pair.advance(Duration::from_millis(self.random.random_range(0..3000)));
+        if pair.standby.request_promotion(PromoteOptions { cancel: true, ..planned }).is_ok() {
+            pair.primary.control(demotion, Control::Cancel).unwrap();
+            assert!(pair.standby.request_promotion(planned).is_err(), "C10: there would be two primaries");
+            pair.primary.finish(demotion);
+            self.start_load();
+            self.pair.primary.demote();
+        }
+    }
+
     /// Compares `copy` with the primary at `at`. With `has_tail`, it must have the last writes to etcd too.
     fn compare(&mut self, invariant: &str, copy: &mut BackupCluster, at: Timestamp, has_tail: bool) {
         let primary = &mut self.pair.primary;
@@ -237,7 +251,10 @@ fn run(seed: u64, rule: Option<SafetyRule>) {
     let options = if is_planned {
         run.restores.clone().into_iter().for_each(|job| drop(run.pair.primary.finish(job)));
         run.start_load();
-        run.pair.primary.demote();
+        let demotion = run.pair.primary.demote();
+        if run.random.random_bool(0.5) {
+            run.give_up_switch(demotion);
+        }
         PromoteOptions::default()
     } else {
         // The standby has a backlog, whose end may lie among these writes.

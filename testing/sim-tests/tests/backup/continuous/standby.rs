@@ -23,6 +23,7 @@ use crate::backup::storage::{Fault, MemoryStorage, Operation, is_data};
 use crate::coordination::harness::puts;
 
 const PLANNED: PromoteOptions = PromoteOptions { force: false, as_of: None, latest: false, cancel: false };
+const CANCEL: PromoteOptions = PromoteOptions { cancel: true, ..PLANNED };
 const BULK: &str = "SET flotilla.bulk_batch_rows = 4;";
 
 #[test]
@@ -148,25 +149,65 @@ fn stalled_promotion_is_withdrawn_if_the_primary_has_written_again() {
 fn promotion_can_be_cancelled_until_its_last_step() {
     for options in [PLANNED, FORCE] {
         with_stack(move || {
-            let (mut sim, cancel) = (primary(None), PromoteOptions { cancel: true, ..PLANNED });
+            let mut sim = primary(None);
             sim.sql("CREATE TABLE t AS SELECT 1");
             let pair = &mut Pair::following(sim, None, Duration::ZERO);
-            pair.primary.demote();
+            let demotion = pair.primary.demote();
             pair.catch_up();
             pair.primary
                 .storage
                 .inject(|operation, path| (operation == Operation::Get && is_data(path)).then_some(Fault::LoseRequest));
             pair.standby.request_promotion(options).unwrap();
             pair.wait_until(|pair| pair.status().contains("retrying"));
-            pair.standby.request_promotion(cancel).unwrap();
+            pair.standby.request_promotion(CANCEL).unwrap();
             pair.primary.storage.heal();
             pair.wait_until(|pair| !pair.status().contains("retrying"));
             pair.catch_up();
             assert_eq!(pair.standby.standby().unwrap().state, StandbyState::Following);
+            // The primary may already be about to accept writes again.
+            assert_contains(pair.standby.request_promotion(PLANNED).unwrap_err(), "was cancelled");
+            pair.primary.control(demotion, Control::Cancel).unwrap();
+            pair.primary.finish(demotion);
+            pair.primary.demote();
             pair.standby.promote(options);
-            assert_contains(pair.standby.request_promotion(cancel).unwrap_err(), "too late");
+            assert_contains(pair.standby.request_promotion(CANCEL).unwrap_err(), "too late");
         });
     }
+}
+
+#[test]
+fn cancellation_stops_a_request_that_waits_for_the_storage() {
+    for options in [PLANNED, FORCE] {
+        let pair = &mut Pair::following(primary(None), None, Duration::ZERO);
+        pair.primary.demote();
+        pair.primary.storage.inject(|_, _| Some(Fault::Block));
+        let backups = pair.standby.node(GATEWAY).backups;
+        pair.standby.start(GATEWAY, 30 * SECOND, move |_, deadline| async move {
+            let _ = backups.promote(options, deadline).await;
+            Ok(())
+        });
+        pair.advance(SECOND);
+        pair.standby.request_promotion(CANCEL).unwrap();
+        pair.primary.storage.heal();
+        pair.advance(30 * SECOND);
+        assert_eq!(pair.standby.standby().unwrap().promotion, None);
+    }
+}
+
+#[test]
+fn cancelled_promotion_leaves_a_delayed_standby_paused() {
+    let pair = &mut Pair::following(primary(None), None, 20 * SECOND);
+    pair.primary.write(&["key"], "value");
+    let before_mistake = PromoteOptions { as_of: Some(pair.primary.await_log()), ..FORCE };
+    pair.primary.write(&["key"], "mistake");
+    pair.primary
+        .storage
+        .inject(|operation, path| (operation == Operation::Get && is_data(path)).then_some(Fault::LoseRequest));
+    pair.standby.request_promotion(before_mistake).unwrap();
+    pair.standby.request_promotion(CANCEL).unwrap();
+    pair.primary.storage.heal();
+    pair.advance(40 * SECOND);
+    pair.standby.request_promotion(before_mistake).unwrap();
 }
 
 #[test]
