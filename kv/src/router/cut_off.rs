@@ -81,8 +81,8 @@ impl Router {
             && self.shared.transport.peers().iter().any(|peer| peer.unreachable_for.is_none())
     }
 
-    /// Rereads the descriptor of a range whose replicas are out of reach, unless such a lookup has just begun. If the
-    /// replicas have been replaced, requests would otherwise keep failing until the lost nodes are removed.
+    /// Rereads the descriptor of a range whose replicas are out of reach or know no leader, unless such a lookup has
+    /// just begun. If the replicas have changed, requests would otherwise keep failing for as long as the fault lasts.
     pub(super) fn find_again_in_background(&self, suspect: Arc<RangeDescriptor>) {
         let mono = self.shared.clock.mono();
         let claim = |at: u64| (at <= nanoseconds(mono)).then(|| nanoseconds(mono + LOOKUP_INTERVAL));

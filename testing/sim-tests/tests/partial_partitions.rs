@@ -96,6 +96,21 @@ fn every_node_serves_all_requests_if_only_the_middle_node_connects_two_halves() 
 }
 
 #[test]
+fn gateway_finds_a_leader_that_a_quorum_of_its_old_descriptor_does_not_know() {
+    let mut cluster = Cluster::new(0, 6);
+    assert!(cluster.split(&key("b")));
+    place(&mut cluster, &key("b"), &[4, 5, 1]);
+    assert_eq!(cluster.put(6, &key("b"), "old", TIMEOUT).unwrap().result, Ok(()));
+    place(&mut cluster, &key("b"), &[2, 1, 3, 4, 5]);
+    for (left, right) in [1, 2, 3].into_iter().flat_map(|left| [(left, 4), (left, 5)]) {
+        cluster.cut(left, right);
+        cluster.cut(right, left);
+    }
+    cluster.run_for(TIMEOUT);
+    assert_eq!(cluster.put(6, &key("b"), "new", TIMEOUT).unwrap().result, Ok(()));
+}
+
+#[test]
 fn heartbeats_and_pushes_are_relayed() {
     for gateway_crashes in [false, true] {
         let mut cluster = bridged(3, true);

@@ -5,7 +5,7 @@
 //! | failure | reaction |
 //! |---|---|
 //! | not the leaseholder, range not found | try the next replica at once |
-//! | all replicas tried | back off; look the range up again unless a quorum reported an election |
+//! | all replicas tried | back off; look the range up again, in the background if a quorum reported an election |
 //! | keys belong to another range | cache the descriptors in the response and rebuild the command |
 //! | not sent | open the breaker; search for a relay; try the next replica |
 //! | no response | the same, and note that a write may have been applied |
@@ -212,7 +212,7 @@ struct Attempts {
     /// The stores tried in the current round.
     tried: SmallVec<[StoreId; 4]>,
     /// The tried stores that responded `NotLeaseholder` without naming a leader outside the descriptor. If they form a
-    /// quorum, the range is merely electing a leader and its descriptor need not be looked up again.
+    /// quorum, the range is probably electing a leader, and the request does not wait for another lookup.
     electing: SmallVec<[StoreId; 4]>,
     /// The highest term that a `NotLeaseholder` response has reported.
     term: Option<Term>,
@@ -495,8 +495,11 @@ impl Router {
         deadline: Duration,
         attempts: &mut Attempts,
     ) -> Result<(), KvError> {
-        // Unless an election explains the failures, the replicas may have moved.
-        if !descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
+        // The replicas may have moved. If an election explains the failures, the request does not wait for the lookup.
+        // It is still needed: a quorum of an old descriptor can be cut off from the range's current leader.
+        if descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
+            self.find_again_in_background(Arc::clone(descriptor));
+        } else {
             attempts.suspect = Some(Arc::clone(descriptor));
         }
         // A store that its breaker has excluded may have become reachable through another node.
