@@ -40,13 +40,14 @@ pub(in crate::ddl) async fn check_table(editor: &mut Editor<'_>, name: &RangeVar
         violations.push((key.name.clone(), check.count_missing().await? as i64));
     }
     violations.retain(|(_, count)| *count > 0);
-    let skipped = rules.skipped.iter().map(|(rule, cause)| format!("{} was not checked: {cause}", rule.name(&target)));
-    let mut warnings = Vec::from_iter(skipped);
     if !violations.is_empty() && editor.context.catalog.is_newer_than_snapshot() {
-        warnings.push("the snapshot may be older than these constraints: check again in a new transaction".to_owned());
+        return Err(error!(SERIALIZATION_FAILURE, "could not serialize access due to a concurrent schema change")
+            .with_detail("Rows of the snapshot violate constraints that may be newer than it.")
+            .with_hint("Check again in a new transaction."));
     }
+    let skipped = rules.skipped.iter().map(|(rule, cause)| format!("{} was not checked: {cause}", rule.name(&target)));
     let warning = |message| Notice { severity: Severity::Warning, content: error!(WARNING, "{message}") };
-    editor.result.notices.extend(warnings.into_iter().map(warning));
+    editor.result.notices.extend(skipped.map(warning));
     let indexes = positions.into_iter().map(|at| {
         let scan::Comparison { entries, missing, dangling } = results[at];
         (table.indexes[at].name.clone(), [entries, missing, dangling])

@@ -54,6 +54,10 @@ fn a_new_constraint_changes_no_result_of_an_older_snapshot() {
                 }
             }
             for reader in &readers {
+                match sql.try_run(reader, "CHECK TABLE t") {
+                    Ok(found) => assert!(found.rows().iter().all(|row| row[2] == "0"), "{change}: {:?}", found.rows()),
+                    Err(error) => assert_eq!(error.state.code(), "40001", "{change}: {error}"),
+                }
                 sql.run(reader, "COMMIT");
             }
             sql.run(&owner, "DROP TABLE t; DROP DOMAIN d");
