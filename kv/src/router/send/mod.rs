@@ -62,6 +62,8 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an attempt waits beyond its time limit for a store that is live, and how often it checks that.
 const LATENESS_MAX: Duration = Duration::from_secs(10);
 const LIVE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long an election explains that a range has no leader, if the request has twice as much time.
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
 /// The attempt timeout for a store that is marked unresponsive.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How often unanswered attempts double the attempt timeout, and how often attempts that could not start in time do.
@@ -214,6 +216,8 @@ struct Attempts {
     /// The tried stores that responded `NotLeaseholder` without naming a leader outside the descriptor. If they form a
     /// quorum, the range is probably electing a leader, and the request does not wait for another lookup.
     electing: SmallVec<[StoreId; 4]>,
+    /// The monotonic time at which such a quorum was first seen.
+    electing_since: Option<Duration>,
     /// The highest term that a `NotLeaseholder` response has reported.
     term: Option<Term>,
     backoff: Backoff,
@@ -253,6 +257,7 @@ impl Attempts {
             cut_off_since: None,
             tried: SmallVec::new(),
             electing: SmallVec::new(),
+            electing_since: None,
             term: None,
             backoff,
             maybe_applied: None,
@@ -495,10 +500,13 @@ impl Router {
         deadline: Duration,
         attempts: &mut Attempts,
     ) -> Result<(), KvError> {
-        // The replicas may have moved. If an election explains the failures, the request does not wait for the lookup.
-        // It is still needed: a quorum of an old descriptor can be cut off from the range's current leader.
+        // Unless an election explains the failures, the replicas may have moved. If it seems to last, a quorum of an
+        // old descriptor may be cut off from the current leader. The request does not wait for that lookup.
         if descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
-            self.find_again_in_background(Arc::clone(descriptor));
+            let since = *attempts.electing_since.get_or_insert(attempts.began);
+            if attempts.began >= since + ELECTION_WAIT.min(deadline.saturating_sub(since) / 2) {
+                self.find_again_in_background(Arc::clone(descriptor));
+            }
         } else {
             attempts.suspect = Some(Arc::clone(descriptor));
         }
