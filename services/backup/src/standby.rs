@@ -11,7 +11,7 @@ use flotilla_system::records::{self, Transaction};
 use flotilla_types::{Key, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::collection::{Collection, format_time};
+use crate::collection::{Collection, Demoted, format_time};
 use crate::environment::Environment;
 use crate::payload::{DEMOTE, Payload, RestoreWork, resume_in};
 use crate::{BackupId, Result, access};
@@ -58,7 +58,7 @@ pub struct Standby {
     /// Whether that promotion may lose writes. Otherwise it is withdrawn if the primary accepts writes again.
     pub(crate) is_forced: bool,
     /// When a promotion was last cancelled. The operator then undoes the primary's demotion, which the storage shows
-    /// only later, so an earlier demotion no longer counts.
+    /// only later, so a demotion that was requested earlier no longer counts.
     pub(crate) cancelled_at: Option<Timestamp>,
 }
 
@@ -210,7 +210,7 @@ async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options:
     }
     let demotion = if options.force { None } else { demotion_before(&collection, reach).await? };
     match options.as_of {
-        None if demotion > standby.cancelled_at => Ok(reach),
+        None if demotion.map(|it| it.requested.timestamp()) > standby.cancelled_at => Ok(reach),
         None if demotion.is_some() => rejected(
             "this switch was cancelled: on the primary, cancel the job of the demotion, and demote it again".to_owned(),
         ),
@@ -231,23 +231,24 @@ async fn choose_time(env: &Environment, jobs: &Jobs, standby: &Standby, options:
     }
 }
 
-/// Returns the time of the primary's demotion, if the newest segment says that it has accepted no write after `at`.
-pub(crate) async fn demotion_before(collection: &Collection, at: Timestamp) -> Result<Option<Timestamp>> {
+/// Returns the primary's demotion, if the newest segment says that it has accepted no write after `at`.
+pub(crate) async fn demotion_before(collection: &Collection, at: Timestamp) -> Result<Option<Demoted>> {
     let log = collection.log().await?;
     let reach = log.reach(at);
     match log.cover(reach.prev(), reach).and_then(|mut ids| ids.pop()) {
         Some(last) if log.resumption(reach).is_none() => {
-            Ok(collection.segment(last).await?.demoted_at.map(BackupId::timestamp).filter(|demoted| *demoted <= at))
+            Ok(collection.segment(last).await?.demoted.filter(|demoted| demoted.at.timestamp() <= at))
         }
         _ => Ok(None),
     }
 }
 
-/// Returns the time after which the cluster has no writes, if it is demoted.
-pub(crate) async fn demoted_at(env: &Environment, jobs: &Jobs) -> Result<Option<BackupId>> {
+/// Returns the demotion of this cluster, once it has no more writes.
+pub(crate) async fn demoted(env: &Environment, jobs: &Jobs) -> Result<Option<Demoted>> {
     let jobs = jobs.unfinished(env.deadline()).await?;
     let Some(job) = jobs.iter().find(|job| job.kind == DEMOTE && !job.is_undoing()) else {
         return Ok(None);
     };
-    Ok(job.checkpoint::<Demotion>()?.map(|demotion| demotion.at))
+    let requested = BackupId::at_or_below(Timestamp::from_wall(job.created));
+    Ok(job.checkpoint()?.map(|Demotion { at, .. }| Demoted { requested, at }))
 }

@@ -106,6 +106,10 @@ pub(crate) async fn standby(
             let standby = client.promote(PromoteOptions { force, as_of, latest, cancel }).await?;
             if cancel {
                 print_stderr("no promotion is pending");
+                let job = standby.job_id;
+                if client.job(job).await?.state() == JobState::Paused {
+                    print_stderr(&format!("the standby is paused: `flotilla jobs resume {job}` lets it follow again"));
+                }
                 return Ok(Outcome::Done);
             }
             if force {

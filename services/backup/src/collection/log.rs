@@ -77,14 +77,23 @@ pub(super) fn is_log_path(path: &str) -> bool {
     is_directory || SegmentId::of_path(path).is_some()
 }
 
+/// The times of a primary's demotion.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Demoted {
+    /// When the operator requested it. It may then have waited for open transactions.
+    pub(crate) requested: BackupId,
+    /// The cluster has no changes after this time.
+    pub(crate) at: BackupId,
+}
+
 /// The manifest of a segment. It is stored as JSON. The interval in the name of each file lies within that of `id`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Segment {
     pub(crate) id: SegmentId,
     pub(crate) collection: String,
     pub(crate) cluster_version: u32,
-    /// If the cluster was demoted at the end of the segment, the time after which it has no changes.
-    pub(crate) demoted_at: Option<BackupId>,
+    /// Set if the cluster was demoted at the end of the segment.
+    pub(crate) demoted: Option<Demoted>,
     /// The files of [`Layer::Changes`](super::Layer::Changes). Their keys may overlap.
     pub(crate) changes: Vec<DataFile>,
     /// The files of [`Layer::EtcdLogs`](super::Layer::EtcdLogs).

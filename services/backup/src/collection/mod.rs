@@ -38,7 +38,7 @@ use self::format::Damage;
 pub(crate) use self::format::Version;
 use self::identity::Identity;
 pub use self::log::LogExtent;
-pub(crate) use self::log::{Segment, SegmentId};
+pub(crate) use self::log::{Demoted, Segment, SegmentId};
 use self::manifest::IndexFile;
 pub use self::manifest::{BackupId, Manifest};
 pub(crate) use self::manifest::{DataFile, FileRef, IndexEntry, Layer, format_time};

@@ -13,7 +13,7 @@ use flotilla_system::jobs::{JobContext, counted};
 use flotilla_types::{KeySpan, NodeId, PASSIVE_LAG};
 use futures::future::join_all;
 
-use crate::collection::{Collection, DataFile, DataWriter, Folder, SegmentId};
+use crate::collection::{Collection, DataFile, DataWriter, Demoted, Folder, SegmentId};
 use crate::environment::Environment;
 use crate::protection::backup_spans;
 use crate::tasks::{self, Capture, Dispatcher, Spans, Work};
@@ -34,7 +34,7 @@ pub(super) struct Part {
     pub(super) etcd_logs: Vec<DataFile>,
     /// The keys that are resolved, but whose changes must still be exported.
     pub(super) missed: SpanSet,
-    pub(super) demoted_at: Option<BackupId>,
+    pub(super) demoted: Option<Demoted>,
 }
 
 impl Part {
@@ -104,10 +104,10 @@ impl<'a> Capturer<'a> {
         tasks::read_etcd_logs(env, id.end.timestamp(), &mut tails).await?;
         let (etcd_logs, probe) =
             (tails.finish().await?, collection.write_log_probe(id, env.router.request_id()?).await?);
-        let demoted_at = standby::demoted_at(env, self.context.jobs()).await?.filter(|at| *at <= id.end);
+        let demoted = standby::demoted(env, self.context.jobs()).await?.filter(|demoted| demoted.at <= id.end);
         self.work = Work::Capture(Capture { segment: id, probe, linger: interval + LINGER });
         self.remaining = self.assignment.clone();
-        Ok(Part { id, changes: Vec::new(), etcd_logs, missed: SpanSet::default(), demoted_at })
+        Ok(Part { id, changes: Vec::new(), etcd_logs, missed: SpanSet::default(), demoted })
     }
 
     async fn assign(&self, spans: Vec<KeySpan>) -> BTreeMap<NodeId, Spans> {

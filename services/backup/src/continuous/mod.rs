@@ -262,7 +262,7 @@ impl LogWriter<'_> {
             id,
             collection: collection_id.to_owned(),
             cluster_version: env.cluster_version().await?,
-            demoted_at: part.demoted_at,
+            demoted: part.demoted,
             changes: part.changes.clone(),
             etcd_logs: part.etcd_logs.clone(),
         };

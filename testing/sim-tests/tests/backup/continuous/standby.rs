@@ -176,6 +176,18 @@ fn promotion_can_be_cancelled_until_its_last_step() {
 }
 
 #[test]
+fn cancellation_covers_a_demotion_that_is_still_waiting() {
+    let pair = &mut Pair::following(primary(None), None, Duration::ZERO);
+    pair.primary.set_adopting(false);
+    let job = pair.primary.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id;
+    pair.advance(SECOND);
+    pair.standby.request_promotion(CANCEL).unwrap();
+    pair.primary.set_adopting(true);
+    pair.wait_until(|pair| pair.primary.job(job).progress.fraction >= 1.0);
+    assert_contains(pair.standby.request_promotion(PLANNED).unwrap_err(), "was cancelled");
+}
+
+#[test]
 fn cancellation_stops_a_request_that_waits_for_the_storage() {
     for options in [PLANNED, FORCE] {
         let pair = &mut Pair::following(primary(None), None, Duration::ZERO);
