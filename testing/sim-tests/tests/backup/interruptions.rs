@@ -140,6 +140,8 @@ impl SuspendedOwner {
     fn interrupt(&mut self, sim: &mut BackupCluster, control: Control) -> Option<(Job, bool)> {
         self.between_steps(sim, sim.node(OTHER_GATEWAY).jobs.release_leases(sim.deadline())).unwrap();
         let job = Some(self.job(sim)).filter(|job| !job.state.is_finished())?;
+        // This owner does not cancel its tasks, and a file that one writes after the clean-up would remain.
+        sim.advance(SECOND / 10);
         let result = sim.control(job.id, control);
         assert_eq!(result.is_err(), control == Control::Cancel && job.cancel_forbidden, "{result:?}");
         sim.set_adopting(true);
