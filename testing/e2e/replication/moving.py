@@ -255,16 +255,22 @@ def interference(sites, _):
     sites.workspace.run(*migrate("finish"))
     expect_failure(sites, migrate(), "has been migrated already")
 
-    source, _, migrate = small_migration(sites, "late")
-    with source.connect() as session:
-        # This delays the step that makes PostgreSQL read-only.
-        session.execute("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
-        with sites.workspace.server(*migrate("finish")) as program:
-            await_text(sites, program, "writes were stopped")
-            session.execute("CREATE TABLE late AS SELECT 42; COMMIT")
-            program.process.wait(300)
-    require(program.process.returncode and "public.late" in program.tail(), f"a table is lost: {program.tail()}")
-    sites.workspace.run(*migrate("finish"))
+    for name, is_killed in (("late", False), ("late_killed", True)):
+        source, _, migrate = small_migration(sites, name)
+        with source.connect() as session:
+            # This delays the step that makes PostgreSQL read-only.
+            session.execute("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
+            with sites.workspace.server(*migrate("finish")) as program:
+                await_text(sites, program, "writes were stopped")
+                if is_killed:
+                    program.process.kill()
+                session.execute("CREATE TABLE first AS SELECT 1; CREATE TABLE second AS SELECT 2; COMMIT")
+                program.process.wait(300)
+        if is_killed:
+            with sites.workspace.server(*migrate("finish")) as program:
+                program.process.wait(300)
+        is_reported = all(f"TABLE public.{table}" in program.tail() for table in ("first", "second"))
+        require(program.process.returncode and is_reported, f"a table is lost: {program.tail()}")
 
     source, target, migrate = small_migration(sites, "replaced")
     source.query("ALTER TABLE small ALTER v TYPE int USING v * 100")

@@ -55,24 +55,12 @@ impl Schema {
         if let Some((_, (_, problem))) = holds.iter().zip(OBSTACLES).find(|(holds, _)| *holds == "t") {
             return Err(Failure::new(problem));
         }
-        let snapshot = snapshot.map(|name| format!("--snapshot={name}"));
-        // A switch adds a schema and triggers.
-        let arguments = ["--schema-only", "--exclude-schema=flotilla_migration"].into_iter().chain(snapshot.as_deref());
-        let current = source.statements(&Vec::from_iter(arguments)).await?.into_iter().map(|it| it.sql);
-        let current: BTreeSet<_> = current.filter(|sql| !is_about_trigger(sql)).collect();
-        // A new table is followed by its owner and its constraints, which say less.
-        let [added, removed] = [("now", &current, &self.statements), ("before", &self.statements, &current)].map(
-            |(label, these, others)| {
-                let first = these.difference(others).min_by_key(|sql| !sql.starts_with("CREATE"));
-                first.map(|sql| format!("\n{label}: {sql}")).unwrap_or_default()
-            },
-        );
         let changed = |details: String| {
             let message = format!("the schema of the source has changed since the migration began{details}");
             Err(Failure::new(format!("{message} start over after `flotilla migrate abort`")))
         };
-        if !added.is_empty() || !removed.is_empty() {
-            return changed(format!("{added}{removed}\nhint: undo the change and run the command again, or"));
+        if let Some(differences) = self.differences(source, snapshot).await? {
+            return changed(format!("{differences}\nhint: undo the change and run the command again, or"));
         }
         let mut doubtful = BTreeSet::new();
         for now in columns(source).await? {
@@ -91,6 +79,20 @@ impl Schema {
             doubtful.extend(table.filter(|_| may_be_converted));
         }
         Ok(doubtful)
+    }
+
+    /// Returns the statements in which the schema of `source` differs, each after a line break.
+    pub(super) async fn differences(&self, source: &Source, snapshot: Option<&str>) -> Result<Option<String>> {
+        let snapshot = snapshot.map(|name| format!("--snapshot={name}"));
+        // A switch adds a schema and triggers.
+        let arguments = ["--schema-only", "--exclude-schema=flotilla_migration"].into_iter().chain(snapshot.as_deref());
+        let current = source.statements(&Vec::from_iter(arguments)).await?.into_iter().map(|it| it.sql);
+        let current: BTreeSet<_> = current.filter(|sql| !is_about_trigger(sql)).collect();
+        let mut lines = Vec::from_iter(current.difference(&self.statements).map(|sql| format!("\nnow: {sql}")));
+        // The owner and the constraints of a new table follow it.
+        lines.sort_by_key(|line| !line.starts_with("\nnow: CREATE"));
+        lines.extend(self.statements.difference(&current).map(|sql| format!("\nbefore: {sql}")));
+        Ok((!lines.is_empty()).then(|| lines.concat()))
     }
 
     /// Fails when the schema of `source` has changed.

@@ -88,8 +88,8 @@ impl Migration {
     pub(super) async fn finish(&self, way_back: Option<&str>, args: SwitchArgs) -> Result<()> {
         self.require_phase(Phase::Following, "the initial copy is not complete: wait for `flotilla migrate`").await?;
         let (mut record, mut lock) = interruptible(self.take_over()).await?;
-        let (mut sequences, switches) = (None, record.phase == Phase::Following);
-        if switches {
+        let mut sequences = None;
+        if record.phase == Phase::Following {
             self.source.server.require_writable().await?;
             let prepared = interruptible(self.prepare_flotilla(&mut record, way_back, args)).await;
             let prepared = prepared.map(|(prepared, locks)| {
@@ -112,32 +112,30 @@ impl Migration {
                 self.source.server.copy_sequences_to(&self.target, true).await?;
             }
             report("applications can now write to Flotilla; PostgreSQL is read-only");
-            if switches {
-                self.check_final_schema().await?;
+            // No lock prevents the creation of a table. The last step may drop the original schema, so this comes first.
+            let late = persist(async || self.original_schema().await?.differences(&self.source, None).await).await?;
+            if let Some(differences) = &late {
+                report(&format!("the schema of the source has changed during the switch{differences}"));
             }
-            self.remove_from_source(name).await?;
-            if !self.has_subscription(name).await? {
-                return self.target.run(state::DROP).await.map(drop);
-            }
-            self.source.server.change(&format!("ALTER SUBSCRIPTION {name} ENABLE")).await?;
-            timeout(args.timeout, self.await_way_back(name, "active")).await.map_err(|_| {
-                Failure::new("the switch is complete, but PostgreSQL does not follow Flotilla yet: see its log")
-            })??;
-            report("PostgreSQL follows Flotilla; see `flotilla migrate back` and `flotilla migrate abort`");
-            Ok(())
+            self.complete_switch(name, args).await?;
+            let advice = "the switch is complete, but repeat the changes above in Flotilla, and copy their rows";
+            late.map_or(Ok(()), |_| Err(Failure::new(advice)))
         })
         .await
     }
 
-    /// Fails if the source's schema has changed during the switch. No lock prevents the creation of a table.
-    async fn check_final_schema(&self) -> Result<()> {
-        match persist(async || self.original_schema().await?.check(&self.source, None).await).await {
-            Err(Failure::Other(text)) => Err(Failure::new(format!(
-                "the switch is complete, but {}\nhint: repeat that change in Flotilla, and run the command again",
-                text.split("\nhint:").next().unwrap_or_default()
-            ))),
-            result => result.map(drop),
+    /// Removes what the switch no longer needs, and starts the way back if there is one.
+    async fn complete_switch(&self, name: &str, args: SwitchArgs) -> Result<()> {
+        self.remove_from_source(name).await?;
+        if !self.has_subscription(name).await? {
+            return self.target.run(state::DROP).await.map(drop);
         }
+        self.source.server.change(&format!("ALTER SUBSCRIPTION {name} ENABLE")).await?;
+        timeout(args.timeout, self.await_way_back(name, "active")).await.map_err(|_| {
+            Failure::new("the switch is complete, but PostgreSQL does not follow Flotilla yet: see its log")
+        })??;
+        report("PostgreSQL follows Flotilla; see `flotilla migrate back` and `flotilla migrate abort`");
+        Ok(())
     }
 
     pub(super) async fn back(&self, args: SwitchArgs) -> Result<()> {
