@@ -95,15 +95,20 @@ class Queue(SoakWorkload):
         check_tasks(self._results(cluster), set(), count=acknowledged[1])
 
     def check_idle(self, cluster, acknowledged):
-        """Claims all tasks, which is the only way to read them."""
-        queued = []
+        """Claims all tasks, which is the only way to read them, and gives them back."""
+        claimed = []
 
         def has_all():
-            queued.extend(int(task.payload) for task in self._claim(cluster.api, 256, lease_ms=3_600_000))
+            claimed.extend(self._claim(cluster.api, 256, lease_ms=3_600_000))
             stats = cluster.api.call("Queues.Stats", messaging_pb2.QueueStatsRequest(queue=QUEUE))
             require(not stats.dead, f"{stats.dead} tasks have become dead letters")
-            return stats.ready + stats.claimed + stats.delayed == len(queued)
+            return stats.ready + stats.claimed + stats.delayed == len(claimed)
 
         cluster.wait("the claims of the queue's consumers to expire", has_all)
+        queued = [int(task.payload) for task in claimed]
+        # A standby would inherit these claims, and its own check would wait for them.
+        for task in claimed:
+            fail = messaging_pb2.FailRequest(queue=QUEUE, claim=task.claim, retry_after_ms=1, request_id=request_id())
+            cluster.api.call("Queues.Fail", fail)
         require(len(set(queued)) == len(queued), f"a task is in the queue twice: {sorted(queued)}")
         check_tasks(self._results(cluster), set(queued), count=acknowledged[0])
