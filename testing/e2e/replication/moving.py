@@ -167,6 +167,9 @@ def round_trip(sites, arguments):
         check_balances(sites, source)
     target.query("CREATE TABLE late (id int)")
     expect_failure(sites, migrate("back"), "late")
+    # A change after the switch is not one during the switch.
+    source.query("SET default_transaction_read_only = off", "CREATE VIEW later AS SELECT 1")
+    sites.workspace.run(*migrate("finish"))
     target.query("DROP TABLE late")
     kill_after(sites, migrate("back"), "comparing checksums")
     sites.counts["back_seconds"] = switch(sites, migrate("back"))
@@ -255,8 +258,15 @@ def interference(sites, _):
     sites.workspace.run(*migrate("finish"))
     expect_failure(sites, migrate(), "has been migrated already")
 
-    for name, is_killed in (("late", False), ("late_killed", True)):
-        source, _, migrate = small_migration(sites, name)
+    tables = "CREATE TABLE first AS SELECT 1; CREATE TABLE second AS SELECT 2"
+    late_changes = [
+        (tables, False, ["TABLE public.first (\n", "TABLE public.second"]),
+        (tables, True, ["TABLE public.first", "TABLE public.second"]),
+        ("ALTER TABLE small ALTER v TYPE int USING v * 100; SELECT lo_create(7)", False, ["small.v", "large objects"]),
+        ("DROP TABLE small; CREATE TABLE small (id int PRIMARY KEY, v int)", False, ["small.id was replaced"]),
+    ]
+    for number, (change, is_killed, texts) in enumerate(late_changes):
+        source, _, migrate = small_migration(sites, f"late_{number}")
         with source.connect() as session:
             # This delays the step that makes PostgreSQL read-only.
             session.execute("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
@@ -264,13 +274,15 @@ def interference(sites, _):
                 await_text(sites, program, "writes were stopped")
                 if is_killed:
                     program.process.kill()
-                session.execute("CREATE TABLE first AS SELECT 1; CREATE TABLE second AS SELECT 2; COMMIT")
+                session.execute(f"{change}; COMMIT")
                 program.process.wait(300)
         if is_killed:
+            for words in ([], ["back"], ["abort"]):
+                expect_failure(sites, migrate(*words), "run `flotilla migrate finish` again")
             with sites.workspace.server(*migrate("finish")) as program:
                 program.process.wait(300)
-        is_reported = all(f"TABLE public.{table}" in program.tail() for table in ("first", "second"))
-        require(program.process.returncode and is_reported, f"a table is lost: {program.tail()}")
+        is_reported = all(text in program.output() for text in texts)
+        require(program.process.returncode and is_reported, f"a change is lost: {program.tail()}")
 
     source, target, migrate = small_migration(sites, "replaced")
     source.query("ALTER TABLE small ALTER v TYPE int USING v * 100")

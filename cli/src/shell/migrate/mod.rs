@@ -2,8 +2,8 @@
 //! (docs/guides/migrating-from-postgresql.md).
 //!
 //! ```text
-//!  check ─► Copying ─► Indexing ─► Following ─► Switched ─► Returned
-//!                                   finish ──┘    back ──┘
+//!  check ─► Copying ─► Indexing ─► Following ─► Switched ─► Finished ─► Returned
+//!                                   finish ──┘                back ──┘
 //! ```
 //!
 //! The command is a client of both servers, so the cluster stores no foreign password. All its state is in the target
@@ -134,7 +134,8 @@ impl Migration {
         // From here on, `finish` and `abort` may take over.
         self.source.server.set_fence(None);
         drop(lock);
-        if record.phase >= Phase::Switched {
+        record.reject_incomplete_switch()?;
+        if record.phase >= Phase::Finished {
             return Err(Failure::new("the migration is finished: see `flotilla migrate back` and `abort`"));
         }
         self.copy_and_follow(record).await.inspect_err(warn_of_slot)

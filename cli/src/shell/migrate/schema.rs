@@ -50,18 +50,28 @@ impl Schema {
     /// Fails unless `source` has this schema, now or in the exported `snapshot`. Returns the ids of the tables whose
     /// values a conversion may have changed, which only a checksum can tell.
     pub(super) async fn check(&self, source: &Source, snapshot: Option<&str>) -> Result<BTreeSet<u32>> {
+        let (changes, doubtful) = self.compare(source, snapshot).await?;
+        if changes.is_empty() {
+            return Ok(doubtful);
+        }
+        Err(Failure::new(format!(
+            "the schema of the source has changed since the migration began\n{}\n\
+             hint: undo the change and run the command again, or start over after `flotilla migrate abort`",
+            changes.join("\n")
+        )))
+    }
+
+    /// Returns a description of each change of `source`, and the result of [`Self::check`].
+    pub(super) async fn compare(
+        &self,
+        source: &Source,
+        snapshot: Option<&str>,
+    ) -> Result<(Vec<String>, BTreeSet<u32>)> {
         let conditions = OBSTACLES.map(|(condition, _)| condition).join(", ");
         let holds = source.server.run(&format!("SELECT {conditions}")).await?.concat();
-        if let Some((_, (_, problem))) = holds.iter().zip(OBSTACLES).find(|(holds, _)| *holds == "t") {
-            return Err(Failure::new(problem));
-        }
-        let changed = |details: String| {
-            let message = format!("the schema of the source has changed since the migration began{details}");
-            Err(Failure::new(format!("{message} start over after `flotilla migrate abort`")))
-        };
-        if let Some(differences) = self.differences(source, snapshot).await? {
-            return changed(format!("{differences}\nhint: undo the change and run the command again, or"));
-        }
+        let obstacles = holds.iter().zip(OBSTACLES).filter(|(holds, _)| *holds == "t");
+        let mut changes = Vec::from_iter(obstacles.map(|(_, (_, problem))| problem.to_owned()));
+        changes.extend(self.differences(source, snapshot).await?);
         let mut doubtful = BTreeSet::new();
         for now in columns(source).await? {
             let (Some([_, old_id, old_version, old_file, _]), [name, id, version, file, table_version]) =
@@ -73,26 +83,26 @@ impl Schema {
             // both in one transaction, but so does `VACUUM FULL` if the column was added with a default.
             let may_be_converted = version != old_version && file != old_file;
             if id != old_id || (may_be_converted && version == table_version && !old_version.is_empty()) {
-                return changed(format!(": the column {name} was replaced or rewritten\nhint:"));
+                changes.push(format!("the column {name} was replaced or rewritten"));
             }
             let table = id.split('.').next().and_then(|table| table.parse::<u32>().ok());
             doubtful.extend(table.filter(|_| may_be_converted));
         }
-        Ok(doubtful)
+        Ok((changes, doubtful))
     }
 
-    /// Returns the statements in which the schema of `source` differs, each after a line break.
-    pub(super) async fn differences(&self, source: &Source, snapshot: Option<&str>) -> Result<Option<String>> {
+    /// Returns the statements in which the schema of `source` differs.
+    async fn differences(&self, source: &Source, snapshot: Option<&str>) -> Result<Vec<String>> {
         let snapshot = snapshot.map(|name| format!("--snapshot={name}"));
         // A switch adds a schema and triggers.
         let arguments = ["--schema-only", "--exclude-schema=flotilla_migration"].into_iter().chain(snapshot.as_deref());
         let current = source.statements(&Vec::from_iter(arguments)).await?.into_iter().map(|it| it.sql);
         let current: BTreeSet<_> = current.filter(|sql| !is_about_trigger(sql)).collect();
-        let mut lines = Vec::from_iter(current.difference(&self.statements).map(|sql| format!("\nnow: {sql}")));
+        let mut lines = Vec::from_iter(current.difference(&self.statements).map(|sql| format!("now: {sql}")));
         // The owner and the constraints of a new table follow it.
-        lines.sort_by_key(|line| !line.starts_with("\nnow: CREATE"));
-        lines.extend(self.statements.difference(&current).map(|sql| format!("\nbefore: {sql}")));
-        Ok((!lines.is_empty()).then(|| lines.concat()))
+        lines.sort_by_key(|line| !line.starts_with("now: CREATE"));
+        lines.extend(self.statements.difference(&current).map(|sql| format!("before: {sql}")));
+        Ok(lines)
     }
 
     /// Fails when the schema of `source` has changed.

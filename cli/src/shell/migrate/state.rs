@@ -23,6 +23,8 @@ pub(super) enum Phase {
     Switching,
     /// Applications may write to Flotilla.
     Switched,
+    /// The source is read-only by default, and the changes that it had during the switch have been reported.
+    Finished,
     /// `back` may have made Flotilla read-only.
     Returning,
     /// Applications may write to PostgreSQL again.
@@ -30,12 +32,13 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Copying,
         Self::Indexing,
         Self::Following,
         Self::Switching,
         Self::Switched,
+        Self::Finished,
         Self::Returning,
         Self::Returned,
     ];
@@ -101,6 +104,12 @@ impl Record {
         let mut session = connect_if_begun(target).await?.ok_or_else(absent)?;
         Ok(Self::from_row(&session.query("SELECT name, phase, lsn FROM flotilla_migration.state").await?.concat(), 0)?
             .phase)
+    }
+
+    /// Fails if `finish` has switched, but has not done its last step.
+    pub(super) fn reject_incomplete_switch(&self) -> Result<()> {
+        let problem = "the migration has switched to Flotilla, but is incomplete: run `flotilla migrate finish` again";
+        if self.phase == Phase::Switched { Err(Failure::new(problem)) } else { Ok(()) }
     }
 
     /// Returns the record with another position.

@@ -101,27 +101,40 @@ impl Migration {
             return Err(Failure::new("the database has moved back to PostgreSQL: run `flotilla migrate back` again"));
         }
         interruptible(async {
-            let name = &record.name;
-            self.source.server.set_default(true).await?;
-            // The locks may have been lost before the sessions were ended, by this process or by an earlier one.
-            let was_locked = match sequences.take() {
-                Some(mut locks) => locks.hold_during(async { Ok(()) }).await.is_ok(),
-                None => false,
-            };
-            if !was_locked {
-                self.source.server.copy_sequences_to(&self.target, true).await?;
-            }
-            report("applications can now write to Flotilla; PostgreSQL is read-only");
-            // No lock prevents the creation of a table. The last step may drop the original schema, so this comes first.
-            let late = persist(async || self.original_schema().await?.differences(&self.source, None).await).await?;
-            if let Some(differences) = &late {
-                report(&format!("the schema of the source has changed during the switch{differences}"));
-            }
-            self.complete_switch(name, args).await?;
-            let advice = "the switch is complete, but repeat the changes above in Flotilla, and copy their rows";
-            late.map_or(Ok(()), |_| Err(Failure::new(advice)))
+            let is_unchanged = record.phase == Phase::Finished || self.close_source(&mut record, sequences).await?;
+            self.complete_switch(&record.name, args).await?;
+            let advice =
+                "the switch is complete, but repeat PostgreSQL's last changes in Flotilla, and copy their rows";
+            if is_unchanged { Ok(()) } else { Err(Failure::new(advice)) }
         })
         .await
+    }
+
+    /// Makes the source read-only by default, and reports what has changed in it until then, because no lock prevents
+    /// the creation of a table. Returns whether it is known to be unchanged.
+    async fn close_source(&self, record: &mut Record, sequences: Option<Locks>) -> Result<bool> {
+        self.source.server.set_default(true).await?;
+        // The locks may have been lost before the sessions were ended, by this process or by an earlier one.
+        let was_locked = match sequences {
+            Some(mut locks) => locks.hold_during(async { Ok(()) }).await.is_ok(),
+            None => false,
+        };
+        if !was_locked {
+            self.source.server.copy_sequences_to(&self.target, true).await?;
+        }
+        report("applications can now write to Flotilla; PostgreSQL is read-only");
+        let schema = self.original_schema().await?;
+        // A failure must not keep the slot, for which PostgreSQL would retain its log.
+        let changes = match persist(async || schema.compare(&self.source, None).await).await {
+            Ok((changes, _)) => changes,
+            Err(failure) => vec![format!("compare it by hand, because of this error: {failure}")],
+        };
+        if !changes.is_empty() {
+            report("the schema of the source may have changed during the switch");
+            changes.iter().flat_map(|change| change.lines()).for_each(report);
+        }
+        record.enter(Phase::Finished, None, &self.target).await?;
+        Ok(changes.is_empty())
     }
 
     /// Removes what the switch no longer needs, and starts the way back if there is one.
@@ -141,7 +154,8 @@ impl Migration {
     pub(super) async fn back(&self, args: SwitchArgs) -> Result<()> {
         self.require_phase(Phase::Switched, "the migration is not finished: see `flotilla migrate abort`").await?;
         let (mut record, mut lock) = interruptible(self.take_over()).await?;
-        if record.phase == Phase::Switched {
+        record.reject_incomplete_switch()?;
+        if record.phase == Phase::Finished {
             let prepared = interruptible(self.prepare_postgres(&mut record, args)).await;
             self.conclude(&mut record, &mut lock, prepared, Phase::Returned, args).await?;
         }
@@ -153,9 +167,10 @@ impl Migration {
             return Err(self.describe_leftovers().await?);
         }
         let (record, _lock) = self.take_over().await?;
+        record.reject_incomplete_switch()?;
         self.clean_up(&record).await?;
         report(match record.phase {
-            Phase::Switched => "PostgreSQL no longer follows Flotilla, and stays read-only",
+            Phase::Finished => "PostgreSQL no longer follows Flotilla, and stays read-only",
             Phase::Returned => "the migration is removed",
             _ => "the migration is removed; to start another, first drop the database in Flotilla",
         });
@@ -325,7 +340,7 @@ impl Migration {
             }
             Phase::Returning => {
                 self.target.set(READ_ONLY, false).await?;
-                record.enter(Phase::Switched, None, &self.target).await
+                record.enter(Phase::Finished, None, &self.target).await
             }
             _ => Ok(()),
         }
