@@ -20,7 +20,7 @@ const SERVICE_TIME: Duration = Duration::from_millis(3);
 const SATURATING_CLIENTS: u64 = 6;
 const MANY_CLIENTS: u64 = 30 * SATURATING_CLIENTS;
 /// The clients and the seconds of each measurement.
-const PHASES: [(u64, u64); 3] = [(SATURATING_CLIENTS, 4), (MANY_CLIENTS, 10), (SATURATING_CLIENTS, 4)];
+const PHASES: [(u64, u64); 3] = [(SATURATING_CLIENTS, 20), (MANY_CLIENTS, 10), (SATURATING_CLIENTS, 20)];
 /// Longer than the schema change window.
 const SETTLE: Duration = Duration::from_secs(10);
 const RECOVERY: Duration = Duration::from_secs(2);

@@ -176,12 +176,14 @@ struct ShardLoop {
     iteration_at: Option<Duration>,
     /// The shard does not iterate before this time, as if its thread had no CPU.
     paused_until: Duration,
+    /// The replies of a step whose service time has not passed yet.
+    delayed_replies: Vec<HostOutput>,
     /// Whether the shard has iterated since store liveness was last told of progress.
     has_progressed: bool,
 }
 
 impl ShardLoop {
-    /// Delays the next step by `unit` for each request and each engine change of this one. Returns whether it has.
+    /// Occupies the shard for `unit` per request and per engine change of a step. Returns whether that is any time.
     fn occupy(&mut self, unit: Duration, requests: usize, effects: &[Effect], now: Duration) -> bool {
         if unit.is_zero() {
             return false;
@@ -536,6 +538,9 @@ impl Host {
     /// Runs one iteration of a shard's event loop and schedules the next.
     fn iterate(&mut self, env: &mut Env<'_>, shard: ShardId) -> Result<(), String> {
         let mut peers = None;
+        if let Some(node) = &mut self.node {
+            env.outputs.append(&mut node.shards[shard.index()].delayed_replies);
+        }
         for step in 0.. {
             if step == STEPS_MAX {
                 return Err(format!("the raftstore of {} still has work after {STEPS_MAX} steps", self.store));
@@ -562,12 +567,15 @@ impl Host {
                 node.raftstore[shard].step(&mut events, now, readers, node.view.as_ref(), &mut effects);
             }
             let is_occupied = node.shards[shard.index()].occupy(self.service_time, requests, &effects, env.time);
+            let earlier_outputs = env.outputs.len();
             peers = self.execute_effects(env, shard, effects, hlc).or(peers);
+            let Some(node) = &mut self.node else { return Ok(()) };
             if is_occupied {
+                let replies = env.outputs.extract_if(earlier_outputs.., |it| matches!(it, HostOutput::Reply { .. }));
+                node.shards[shard.index()].delayed_replies.extend(replies);
                 self.send_to_shard(env, shard, None);
                 break;
             }
-            let Some(node) = &mut self.node else { return Ok(()) };
             if node.shards[shard.index()].events.is_empty() && !node.raftstore[shard].has_work() {
                 break;
             }
