@@ -110,10 +110,18 @@ impl BackupCluster {
         self.finish_promotion()
     }
 
-    /// Makes the cluster read-only, and waits until its log says so.
-    pub(super) fn demote(&mut self) -> JobId {
-        let job = self.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id;
+    pub(super) fn request_demotion(&mut self) -> JobId {
+        self.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id
+    }
+
+    /// Waits until the log says that the cluster is read-only.
+    pub(super) fn await_demotion(&mut self, job: JobId) {
         self.wait_until(|sim| sim.job(job).progress.fraction >= 1.0);
+    }
+
+    pub(super) fn demote(&mut self) -> JobId {
+        let job = self.request_demotion();
+        self.await_demotion(job);
         job
     }
 }

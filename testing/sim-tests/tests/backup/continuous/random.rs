@@ -193,12 +193,24 @@ impl Run {
         }
     }
 
-    /// Cancels a promotion at a random point. Unless that is too late, the primary takes writes and is demoted again.
-    fn give_up_switch(&mut self, demotion: JobId) {
+    /// Starts a switch, and cancels it at a random point. Unless that is too late, the primary takes writes and is
+    /// demoted again.
+    fn give_up_switch(&mut self) {
         let (pair, planned) = (&mut self.pair, PromoteOptions::default());
-        pair.standby.request_promotion(planned).unwrap();
-        pair.advance(Duration::from_millis(self.random.random_range(0..3000)));
-        if pair.standby.request_promotion(PromoteOptions { cancel: true, ..planned }).is_ok() {
+        // The demotion may take effect only after the cancellation, as if it had waited for a transaction.
+        let is_delayed = self.random.random_bool(0.5);
+        pair.primary.set_adopting(!is_delayed);
+        let demotion = pair.primary.request_demotion();
+        if !is_delayed {
+            pair.primary.await_demotion(demotion);
+            pair.standby.request_promotion(planned).unwrap();
+        }
+        pair.advance(SKEW + Duration::from_millis(self.random.random_range(0..3000)));
+        let cancellation = pair.standby.request_promotion(PromoteOptions { cancel: true, ..planned });
+        pair.primary.set_adopting(true);
+        pair.primary.await_demotion(demotion);
+        if cancellation.is_ok() {
+            pair.advance(SKEW);
             pair.primary.control(demotion, Control::Cancel).unwrap();
             assert!(pair.standby.request_promotion(planned).is_err(), "C10: there would be two primaries");
             pair.primary.finish(demotion);
@@ -251,9 +263,10 @@ fn run(seed: u64, rule: Option<SafetyRule>) {
     let options = if is_planned {
         run.restores.clone().into_iter().for_each(|job| drop(run.pair.primary.finish(job)));
         run.start_load();
-        let demotion = run.pair.primary.demote();
         if run.random.random_bool(0.5) {
-            run.give_up_switch(demotion);
+            run.give_up_switch();
+        } else {
+            run.pair.primary.demote();
         }
         PromoteOptions::default()
     } else {

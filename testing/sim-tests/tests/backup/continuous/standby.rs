@@ -58,7 +58,7 @@ fn planned_switch_loses_nothing_and_behaves_like_a_restore() {
         let mut open = sim.router().begin(TxnOptions { unbuffered: true, ..TxnOptions::default() }).unwrap();
         sim.write_in(&mut open, "changed", "last");
         let seen = sim.etcd_put("/last", "value", 1);
-        let job = sim.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id;
+        let job = sim.request_demotion();
         sim.advance(20 * SECOND);
         assert_contains(sim.job(job).progress.status, "open transactions");
         sim.ok(open.commit(sim.deadline()));
@@ -179,7 +179,7 @@ fn promotion_can_be_cancelled_until_its_last_step() {
 fn cancellation_covers_a_demotion_that_is_still_waiting() {
     let pair = &mut Pair::following(primary(None), None, Duration::ZERO);
     pair.primary.set_adopting(false);
-    let job = pair.primary.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id;
+    let job = pair.primary.request_demotion();
     pair.advance(SECOND);
     pair.standby.request_promotion(CANCEL).unwrap();
     pair.primary.set_adopting(true);
@@ -262,7 +262,7 @@ fn demotion_waits_for_the_files_of_a_new_log_job() {
     let log = sim.log_job().id;
     sim.storage.inject(|operation, _| (operation == Operation::Put).then_some(Fault::LoseRequest));
     sim.write(&["data/key"], "last");
-    let job = sim.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id;
+    let job = sim.request_demotion();
     sim.wait_until(|sim| sim.job(job).progress.status.contains("waiting for the continuous backup"));
     sim.storage.heal();
     sim.storage.inject(|operation, path| {
@@ -341,7 +341,7 @@ fn demotion_that_is_cancelled_early_keeps_the_history() {
     sim.start_log();
     let before = sim.write(&["data/key"], "value");
     sim.set_adopting(false);
-    let job = sim.request(async |node, deadline| node.backups.demote(deadline).await).unwrap().id;
+    let job = sim.request_demotion();
     sim.control(job, Control::Cancel).unwrap();
     sim.set_adopting(true);
     sim.finish(job);
