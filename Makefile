@@ -60,7 +60,7 @@ Usage: make TARGET [VARIABLE=value ...]
   dist               Build the same for other machines, with RocksDB linked in, link-time optimisation and, on x86-64, a
                      code layout from a profile, and the Debian package bin/flotilla_*.deb.  BOLT=no skips the layout.
   wheel              Build the Python SDK, bin/flotilla_client-*.whl.
-  crates             Package the Rust SDK and the crates that it needs, and compile the packages. Needs Rust 1.90.
+  crates             Package the Rust SDK and the crates that it needs, and compile the packages.
   release            Build the archive, the Debian package, the Helm chart, the wheel, licence notices and checksums
                      in bin/release. Publishes nothing.
   verify             Run all long suites, and record their results in docs/design/verification.md. Can be interrupted
@@ -421,7 +421,7 @@ KUBERNETES_PACKAGES := containerd runc containernetworking-plugins catatonit con
 	conda:kubernetes-server=1.34 conda:kubernetes-client=1.34 conda:$(HELM) conda:etcd conda:coredns
 
 # What testing/e2e/apps needs, besides the Python and npm packages that it installs itself.
-APP_PACKAGES := postgresql pgbouncer prometheus-postgres-exporter conda:gitea=1.25 conda:nodejs=22
+APP_PACKAGES := postgresql pgbouncer prometheus-postgres-exporter conda:gitea=1.25 conda:nodejs=26
 
 # What each scenario of testing/e2e/etcd needs. They install etcd and Patroni themselves.
 ETCD_PACKAGES_kubernetes := openssl conda:kubernetes-server=1.34
@@ -439,7 +439,7 @@ packages:
 		$(if $(filter e2e-apps,$(MAKECMDGOALS)),$(APP_PACKAGES)) \
 		$(if $(filter e2e-etcd,$(MAKECMDGOALS)),$(ETCD_PACKAGES)) \
 		$(if $(filter e2e-console,$(MAKECMDGOALS)),chromium fonts-liberation) \
-		$(if $(filter e2e-backup e2e-standby,$(MAKECMDGOALS)),conda:seaweedfs=4.18 conda:nodejs=22 postgresql) \
+		$(if $(filter e2e-backup e2e-standby,$(MAKECMDGOALS)),conda:seaweedfs=4.18 conda:nodejs=26 postgresql) \
 		$(if $(filter e2e-replication,$(MAKECMDGOALS)),postgresql default-jdk-headless conda:gitea=1.25) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \

@@ -102,7 +102,7 @@ pub(crate) fn table_text(header: &[&str], rows: impl Iterator<Item = Vec<String>
     };
     let rows: Vec<Vec<String>> = rows.map(|row| row.into_iter().map(escape).collect()).collect();
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(header);
+    table.load_style(presets::NOTHING).set_header(header);
     for (i, column) in table.column_iter_mut().enumerate() {
         let left = if i == 0 { 0 } else { 1 };
         column.set_padding((left, 1));

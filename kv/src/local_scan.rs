@@ -184,7 +184,7 @@ impl LocalScan {
         let Some(position) = self.position else { return Self::declined() };
         let resume = match last_key.map(|key| Key::new(key.to_vec())) {
             Some(key) => Some(if self.reverse { key } else { key.next() }),
-            None => Some(position).filter(|_| !self.spans.is_empty()),
+            None => (!self.spans.is_empty()).then_some(position),
         };
         let output = ScanOutput::Processed { output: output.into_boxed_slice().into(), rows_read };
         reply(self.header.read, Scanned { output, resume, skipped: self.skipped })

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::binary_copy::BinaryCopyInWriter;
@@ -332,7 +332,7 @@ const MESSAGES: [(u8, &[u8]); 20] = [
 ];
 
 /// Returns a startup message, random messages with some damaged bodies, and a query that must succeed after them.
-fn random_conversation(rng: &mut impl Rng) -> Vec<u8> {
+fn random_conversation(rng: &mut impl RngExt) -> Vec<u8> {
     let mut input = STARTUP.to_vec();
     for _ in 0..30 {
         let (tag, body) = MESSAGES[rng.random_range(0..MESSAGES.len())];

@@ -19,7 +19,7 @@ pub(crate) struct Location {
     pub(crate) datacenter: Domain,
     pub(crate) rack: Domain,
     /// The domain of each prefix of the locality, shortest first.
-    path: SmallVec<[Domain; 4]>,
+    path: SmallVec<Domain, 4>,
 }
 
 impl Location {

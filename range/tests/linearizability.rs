@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotilla_check::{Operation, Outcome, Seen, Verdict, linearizable};
 use flotilla_range::event::CallerId;
 use flotilla_types::{Admin, Command, RangeError, Read, ReadAt, Reply, RequestId, StoreId, Write, WriteResult};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::world::{self, World, user};

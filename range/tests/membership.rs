@@ -8,7 +8,7 @@ use flotilla_storage::log::{LogBatch, LogOp, LogStore};
 use flotilla_storage::mvcc;
 use flotilla_types::{Admin, CheckId, Command, ConfTarget, RangeError, RequestId, StoreId};
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::world::corrupt::AlterState;

@@ -17,7 +17,7 @@ use flotilla_types::{
     RequestId, RestoreOp, RestorePhase, SegmentId, SplitExpiry, StallCause, StoreId, Strength, SubscriptionId,
     Timestamp, TxnHeader, TxnMeta, TxnOp, Write, keys,
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::splits::{call, compare, get, owner, split, write};

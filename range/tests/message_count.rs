@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_range::event::{CallerId, Event};
 use flotilla_types::{Command, RangeId, RequestId, StoreId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::world::{World, put};
 

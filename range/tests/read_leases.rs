@@ -10,7 +10,7 @@ use flotilla_types::{
     ReadAt, RefreshSpan, Reply, RestoreOp, RestorePhase, SequenceOp, StoreId, Timestamp, TxnOp, TxnOpResult,
     TxnRejection, Write, keys,
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::merges::{RIGHT, merge_at, response};

@@ -14,7 +14,7 @@ use flotilla_types::{
     RangeId, Reply, SplitExpiry, StoreId, Timestamp,
 };
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::merges::{RIGHT, merge_state, response, split_in_two, stop_at_barrier};
@@ -352,7 +352,7 @@ impl RandomRun {
                 let group = if self.is_colocated { 0 } else { range.range.0 };
                 let mut rng = ChaCha8Rng::seed_from_u64(group + u64::from(self.counter / 150));
                 let count = rng.random_range(2..=5);
-                let voters = running(&self.world).choose_multiple(&mut rng, count).copied().collect();
+                let voters = running(&self.world).sample(&mut rng, count).copied().collect();
                 let target = ConfTarget { voters, learners: Default::default() };
                 Command::Admin(Admin::ChangeReplicas { generation, target })
             }

@@ -9,7 +9,7 @@ use flotilla_types::{
     Admin, CheckId, Command, Key, RangeDescriptor, RangeError, RangeId, Read, ReadAt, Reply, RequestId, SplitExpiry,
     StoreId, Timestamp, Write,
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::world::{self, USER, World, put, text, user};

@@ -7,7 +7,7 @@ pub use flotilla_sql_types::value::fuzz as sql_values;
 
 #[cfg(test)]
 mod tests {
-    use rand::Rng;
+    use rand::RngExt;
     use rand::seq::IndexedRandom;
 
     use super::*;

@@ -43,7 +43,7 @@ pub const LOCK_SUFFIX: usize = 17;
 pub type PhysicalSpan = (Vec<u8>, Vec<u8>);
 
 /// A physical key for one lookup or write. Unless it is long, it needs no allocation.
-pub type InlineKey = SmallVec<[u8; 96]>;
+pub type InlineKey = SmallVec<u8, 96>;
 
 /// A physical key that does not have the expected layout.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -263,7 +263,7 @@ pub(crate) fn inline_lock_seek(key: &Key) -> InlineKey {
 
 /// Returns the end of the locks or of the versions of one logical key, given the physical key of one of them.
 pub(crate) fn end_of_key(physical: &[u8]) -> InlineKey {
-    let mut end = InlineKey::from_slice(filter_prefix(physical));
+    let mut end = InlineKey::from(filter_prefix(physical));
     let last = end.len() - 1;
     end[last] += 1;
     end
@@ -471,7 +471,7 @@ fn with_suffix<const N: usize>(region: u8, key: &Key, suffix: [u8; N]) -> Inline
     let zeros: usize = bytes.iter().map(|byte| usize::from(*byte == 0)).sum();
     let end = 1 + bytes.len() + zeros;
     // The bytes that are not overwritten are those that follow an escaped zero.
-    let mut physical = InlineKey::from_elem(0xff, end + 2 + N);
+    let mut physical: InlineKey = smallvec::from_elem(0xff, end + 2 + N);
     let out = physical.as_mut_slice();
     out[0] = region;
     if zeros == 0 {

@@ -545,7 +545,7 @@ impl Staged<'_> {
             self.put(range, head)?;
         }
         *self.overwrites |= first.pos.index <= head.last.index;
-        let entries: SmallVec<[_; 2]> = entries.iter().map(entry_to_raft).collect();
+        let entries: SmallVec<_, 2> = entries.iter().map(entry_to_raft).collect();
         self.out.add_entries::<Entries>(range.0, &entries)?;
         // The stored head does not include the last position, so only the in-memory head changes.
         self.heads.insert(range, Some(appended));

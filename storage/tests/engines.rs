@@ -14,18 +14,18 @@ use flotilla_storage::{SstFile, keys, locks};
 use flotilla_types::{
     Isolation, Key, KeySpan, LockRecord, Priority, RequestId, Seq, Strength, Timestamp, TxnId, TxnMeta,
 };
-use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha12Rng;
 
 const OPTIONS: RocksOptions = RocksOptions::with_cache(8 << 20);
 
-fn small_key(random: &mut StdRng) -> Key {
+fn small_key(random: &mut ChaCha12Rng) -> Key {
     let length = random.random_range(1..4);
     Key::new((0..length).map(|_| *[0u8, 1, b'a', b'b', 0xff].choose(random).unwrap()).collect::<Vec<_>>())
 }
 
-fn physical_key(random: &mut StdRng) -> Vec<u8> {
+fn physical_key(random: &mut ChaCha12Rng) -> Vec<u8> {
     if random.random() {
         return keys::lock(&small_key(random), Strength::Shared, TxnId([random.random_range(1..4); 16]));
     }
@@ -55,7 +55,7 @@ fn walk(
 }
 
 /// Compares one random read of each kind. Returns how many of them `actual` rejected because they would block.
-fn compare(actual: &dyn Reader, expected: &dyn Reader, random: &mut StdRng) -> usize {
+fn compare(actual: &dyn Reader, expected: &dyn Reader, random: &mut ChaCha12Rng) -> usize {
     let mut blocked = 0;
     let mut check = |read: &dyn Fn(&dyn Reader) -> Result<Pairs, EngineError>| match read(actual) {
         Err(EngineError::WouldBlock) => blocked += 1,
@@ -78,7 +78,7 @@ fn compare(actual: &dyn Reader, expected: &dyn Reader, random: &mut StdRng) -> u
     blocked
 }
 
-fn random_batch(random: &mut StdRng) -> WriteBatch {
+fn random_batch(random: &mut ChaCha12Rng) -> WriteBatch {
     let mut batch = WriteBatch::default();
     for _ in 0..random.random_range(1..6) {
         match random.random_range(0..8) {
@@ -93,7 +93,7 @@ fn random_batch(random: &mut StdRng) -> WriteBatch {
     batch
 }
 
-fn random_file(random: &mut StdRng) -> SstFile {
+fn random_file(random: &mut ChaCha12Rng) -> SstFile {
     let (start, end) = ordered(physical_key(random), physical_key(random));
     let pairs: BTreeMap<_, _> = (0..random.random_range(1..5))
         .map(|_| (physical_key(random), Bytes::from_static(b"ingested")))
@@ -105,7 +105,7 @@ fn random_file(random: &mut StdRng) -> SstFile {
 #[test]
 fn rocksdb_matches_the_memory_engine() {
     for seed in 0..4 {
-        let mut random = StdRng::seed_from_u64(seed);
+        let mut random = ChaCha12Rng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
         let mut disk = Arc::new(RocksEngine::open(dir.path(), OPTIONS).unwrap());
         let mut point_reader = disk.point_reader();
@@ -270,7 +270,7 @@ fn model_scan(model: &Model, span: &KeySpan, window: ReadWindow, bounds: ScanBou
     Ok(rows)
 }
 
-fn check_reads(engine: &dyn Engine, model: &Model, random: &mut StdRng) {
+fn check_reads(engine: &dyn Engine, model: &Model, random: &mut ChaCha12Rng) {
     let key = small_key(random);
     let at = Timestamp::from_wall(random.random_range(0..45));
     let window = ReadWindow { at, limit: Timestamp::from_wall(at.wall + random.random_range(0..4)) };
@@ -304,7 +304,7 @@ fn check_reads(engine: &dyn Engine, model: &Model, random: &mut StdRng) {
     }
 }
 
-fn check_resumed_scan(engine: &dyn Engine, model: &Model, random: &mut StdRng) {
+fn check_resumed_scan(engine: &dyn Engine, model: &Model, random: &mut ChaCha12Rng) {
     let window = ReadWindow::exactly(Timestamp::from_wall(random.random_range(0..45)));
     let reverse = random.random();
     let whole = ScanBounds { reverse, rows_max: 0, bytes_max: u64::MAX };
@@ -328,7 +328,7 @@ fn mvcc_reads_match_the_reference_model() {
     let engines: [Box<dyn Engine>; 2] =
         [Box::new(RocksEngine::open(dir.path(), OPTIONS).unwrap()), Box::new(MemoryEngine::new())];
     for engine in engines {
-        let mut random = StdRng::seed_from_u64(7);
+        let mut random = ChaCha12Rng::seed_from_u64(7);
         let mut model = Model::new();
         for step in 0..400u64 {
             let (key, timestamp) = (small_key(&mut random), Timestamp::from_wall(step / 10 + 1));
@@ -433,7 +433,7 @@ fn span_size_estimates_are_roughly_right() {
 fn reclaim_frees_the_space_of_deleted_data() {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), OPTIONS).unwrap();
-    let mut random = StdRng::seed_from_u64(3);
+    let mut random = ChaCha12Rng::seed_from_u64(3);
     let mut fill = |prefix: &str| {
         let mut batch = WriteBatch::default();
         for n in 0..8000u32 {

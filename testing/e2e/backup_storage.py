@@ -17,7 +17,7 @@ from cluster import LOG_TAIL_BYTES, Failed, reserve_address, wait_for
 
 BUCKET = "backups"
 ACCOUNT = "flotilla"
-AZURITE = "azurite@3.35.0"
+AZURITE = "azurite@3.38.0"
 
 
 class Directory:

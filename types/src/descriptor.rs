@@ -97,7 +97,7 @@ pub struct RangeDescriptor {
     /// The descriptor's version. Every change of the descriptor increments it.
     pub generation: Generation,
     /// The range's replicas, ordered by replica id.
-    pub replicas: SmallVec<[ReplicaDescriptor; 3]>,
+    pub replicas: SmallVec<ReplicaDescriptor, 3>,
     /// The id to assign to the next replica that is added.
     pub next_replica: ReplicaId,
     /// Until when the placement driver does not merge the range into its left neighbour.
@@ -108,9 +108,9 @@ pub struct RangeDescriptor {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfTarget {
     /// The stores that should host voters.
-    pub voters: SmallVec<[StoreId; 3]>,
+    pub voters: SmallVec<StoreId, 3>,
     /// The stores that should host learners.
-    pub learners: SmallVec<[StoreId; 3]>,
+    pub learners: SmallVec<StoreId, 3>,
 }
 
 /// A descriptor violates one of the invariants of [`RangeDescriptor`].
@@ -209,8 +209,8 @@ impl RangeDescriptor {
     /// The voters named in `successors` come first, in that order; other entries of the list are ignored. The remaining
     /// voters follow in an order that differs from range to range, so that one store does not win all elections.
     #[must_use]
-    pub fn election_order(&self, successors: &[StoreId]) -> SmallVec<[StoreId; 5]> {
-        let mut order: SmallVec<[StoreId; 5]> = self.voters_incoming().map(|voter| voter.store).collect();
+    pub fn election_order(&self, successors: &[StoreId]) -> SmallVec<StoreId, 5> {
+        let mut order: SmallVec<StoreId, 5> = self.voters_incoming().map(|voter| voter.store).collect();
         order.sort_unstable_by_key(|store| {
             let listed = successors.iter().position(|successor| successor == store);
             (listed.unwrap_or(usize::MAX), stable_hash(self.range.0, store.0), *store)
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     fn descriptor(kinds: &[ReplicaKind]) -> RangeDescriptor {
-        let replicas: SmallVec<[_; 3]> = kinds
+        let replicas: SmallVec<_, 3> = kinds
             .iter()
             .zip(1..)
             .map(|(kind, n)| ReplicaDescriptor { replica: ReplicaId(n), store: StoreId(n), kind: *kind })

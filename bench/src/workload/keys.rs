@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::Distribution as _;
 use rand::rngs::StdRng;
 use rand_distr::Zipf;

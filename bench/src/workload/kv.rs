@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use flotilla_client::Client;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::keys::{KeyChooser, ValueGenerator, key};
 use super::load::{NumberedRows, load_rows};

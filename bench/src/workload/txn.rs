@@ -8,7 +8,7 @@ use bytes::Bytes;
 use flotilla_client::{Branch, Client, Transact};
 use flotilla_types::keys;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::keys::ValueGenerator;
 use super::sweep::each_load;

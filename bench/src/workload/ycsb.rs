@@ -11,7 +11,7 @@ use bytes::Bytes;
 use flotilla_client::{Client, Error, Span};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::keys::{KeyChooser, ValueGenerator, hash};
 use super::load::{Rows, load_rows};

@@ -53,7 +53,6 @@ const MERGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// | 141 | the reader closed the pipe before it had all keys and values |
 ///
 /// A command that runs another program, such as `lock`, returns that program's status.
-#[must_use]
 pub fn run(command: Command, planner: Planner) -> Pin<Box<dyn Future<Output = ExitCode>>> {
     // An `async fn` is compiled again in each crate that awaits it. A boxed future is compiled only here.
     Box::pin(async move {
@@ -75,7 +74,6 @@ pub fn run(command: Command, planner: Planner) -> Pin<Box<dyn Future<Output = Ex
 }
 
 /// Runs a `flotilla cert` command like [`run`]. Blocks on disk I/O.
-#[must_use]
 pub fn run_cert(command: Cert) -> ExitCode {
     exit_status(cert::execute(command, &mut std::io::stdout()))
 }

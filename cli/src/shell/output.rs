@@ -6,7 +6,7 @@
 use std::io::{self, Write};
 
 use clap::ValueEnum;
-use comfy_table::{CellAlignment, Table, TableComponent, presets};
+use comfy_table::{CellAlignment, ContentLineStyle, LineStyle, Table, TableStyle};
 use tokio_postgres::types::Type;
 
 /// A longer or larger result is printed as several tables.
@@ -183,8 +183,8 @@ fn display(value: Option<&str>) -> String {
 
 fn table(columns: &[Column], rows: &[Row]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_style(TableComponent::VerticalLines, '|');
-    table.set_style(TableComponent::HeaderLines, '-').set_style(TableComponent::MiddleHeaderIntersections, '+');
+    let (cells, rule) = (ContentLineStyle::none().junction('|'), LineStyle::none().fill('-').junction('+'));
+    table.load_style(TableStyle::new().header_lines(cells).header_separator(rule).content_lines(cells));
     table.set_header(columns.iter().map(|column| escape(&column.name, &[])));
     table.add_rows(rows.iter().map(|row| row.iter().map(|value| display(value.as_deref()))));
     for (column, _) in table.column_iter_mut().zip(columns).filter(|(_, column)| column.kind == Kind::Number) {

@@ -86,7 +86,7 @@ impl Router {
     pub(super) fn find_again_in_background(&self, suspect: Arc<RangeDescriptor>) {
         let mono = self.shared.clock.mono();
         let claim = |at: u64| (at <= nanoseconds(mono)).then(|| nanoseconds(mono + LOOKUP_INTERVAL));
-        if self.shared.background_lookup_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_err() {
+        if self.shared.background_lookup_at.try_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_err() {
             return;
         }
         let (router, target, deadline) = (self.clone(), Target::Key(suspect.span.start.clone()), mono + LOOKUP_TIMEOUT);

@@ -32,7 +32,7 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(30);
 /// What is known about the holders of one range.
 #[derive(Debug, Clone, Default)]
 struct RangeHolders {
-    stores: SmallVec<[StoreId; 3]>,
+    stores: SmallVec<StoreId, 3>,
     /// The monotonic time before which the range is not probed.
     probe_at: Duration,
 }
@@ -117,7 +117,7 @@ impl Router {
     }
 
     /// Returns the replicas that are nearer than the leader and may hold a read lease, best first.
-    fn holder_candidates(&self, descriptor: &RangeDescriptor, tried: &[StoreId]) -> SmallVec<[StoreId; 3]> {
+    fn holder_candidates(&self, descriptor: &RangeDescriptor, tried: &[StoreId]) -> SmallVec<StoreId, 3> {
         let Shared { clock, holders, replicas, transport, .. } = &*self.shared;
         let (range, stores) = (descriptor.range, descriptor.replicas.iter().map(|replica| replica.store));
         let leader = replicas.leader(range).filter(|leader| descriptor.on_store(*leader).is_some());
@@ -132,10 +132,10 @@ impl Router {
         }
         let limit = leader.map_or(usize::MAX, |leader| transport.distance(leader));
         let untried = stores.filter(|store| !tried.contains(store) && !transport.is_silent(*store));
-        let mut nearer: SmallVec<[_; 5]> = untried.map(|store| (transport.distance(store), store)).collect();
+        let mut nearer: SmallVec<_, 5> = untried.map(|store| (transport.distance(store), store)).collect();
         nearer.retain(|(distance, _)| *distance < limit);
         nearer.sort_unstable();
-        let (mut listed, others): (SmallVec<[_; 3]>, SmallVec<[_; 3]>) =
+        let (mut listed, others): (SmallVec<_, 3>, SmallVec<_, 3>) =
             nearer.iter().map(|(_, store)| *store).partition(|store| known.stores.contains(store));
         listed.extend(others.into_iter().filter(|_| may_probe));
         listed

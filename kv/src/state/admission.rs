@@ -200,7 +200,7 @@ impl AdmissionQueues {
     fn update<T>(&self, id: QueueId, change: impl FnOnce(&mut Queue) -> T) -> T {
         let mut queue = self.0.by_id.entry(id).or_default();
         let result = change(&mut queue);
-        let admitted: SmallVec<[_; 2]> = std::iter::from_fn(|| queue.admit_next()).collect();
+        let admitted: SmallVec<_, 2> = std::iter::from_fn(|| queue.admit_next()).collect();
         let period = queue.period;
         // A permit whose waiter has just left is dropped here, which locks the queue.
         drop(queue);

@@ -12,7 +12,7 @@ use flotilla_security::tls::PeerProtocol;
 use flotilla_types::{StoreId, nanoseconds};
 use futures::stream;
 use hyper_util::rt::TokioIo;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::either::Either;

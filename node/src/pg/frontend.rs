@@ -36,8 +36,8 @@ pub(super) enum Request<'a> {
     Close(Target<'a>),
 }
 
-type Formats = SmallVec<[Format; 8]>;
-type Values = SmallVec<[Option<Bytes>; 2]>;
+type Formats = SmallVec<Format, 8>;
+type Values = SmallVec<Option<Bytes>, 2>;
 
 impl Request<'_> {
     /// Returns the statement that the request prepares, describes or runs.

@@ -122,7 +122,7 @@ fn shortened(text: &str) -> Cow<'_, str> {
     if text.len() <= MESSAGE_MAX {
         return text.into();
     }
-    let boundary = |from: usize| (from..text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(text.len());
+    let boundary = |from: usize| text.ceil_char_boundary(from);
     let (start, end) = (&text[..boundary(MESSAGE_MAX / 2)], &text[boundary(text.len() - MESSAGE_MAX / 2)..]);
     format!("{start} … {end}").into()
 }

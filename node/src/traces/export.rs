@@ -69,7 +69,7 @@ impl SpanProcessor for ExportQueue {
     }
 
     fn on_end(&self, span: SpanData) {
-        match self.free_slots.fetch_update(Ordering::AcqRel, Ordering::Acquire, |free| free.checked_sub(1)) {
+        match self.free_slots.try_update(Ordering::AcqRel, Ordering::Acquire, |free| free.checked_sub(1)) {
             Ok(_) => self.processor.on_end(span),
             Err(_) => self.dropped.increment(1),
         }

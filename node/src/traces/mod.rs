@@ -204,7 +204,7 @@ impl Span for RecordedSpan {
 
     fn child(&self, name: &'static str, kind: ChildKind) -> Option<SharedSpan> {
         let Request { traces, children_left } = &*self.request;
-        if children_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err() {
+        if children_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_err() {
             traces.0.over_span_limit.increment(1);
             return None;
         }

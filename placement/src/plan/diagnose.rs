@@ -26,7 +26,7 @@ pub(crate) struct Diagnosis {
     pub(crate) problems: Problems,
     /// At most one need each for the replicas, disk space, the leader, the read leases and the span. They are
     /// independent, so that a range whose replicas cannot be repaired is still split.
-    pub(crate) needs: SmallVec<[Reason; 5]>,
+    pub(crate) needs: SmallVec<Reason, 5>,
 }
 
 /// Finds the problems of a range, and the kinds of operator that it needs.
@@ -50,7 +50,7 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
     if range.has_operator() {
         return Diagnosis { problems, needs: SmallVec::new() };
     }
-    let mut needs: SmallVec<_> = urgent_need(view, range, rules, &voters).into_iter().collect();
+    let mut needs: SmallVec<_, _> = urgent_need(view, range, rules, &voters).into_iter().collect();
     if view.policies.boundary_in(&range.descriptor.span).is_some() {
         // The range has the policy of its start key. Conforming to it before the split could take replicas away from
         // the other keys.

@@ -138,7 +138,7 @@ impl Planner<'_> {
         let healthy_voters: StoreList = voters.iter().copied().filter(|store| healthy.contains(store)).collect();
         let has_candidate = self.candidates(&healthy_voters).next().is_some();
         let current = voters.clone();
-        let stays = |store: &mut StoreId| {
+        let stays = |store: &StoreId| {
             let may_leave = self.store(*store).is_leaving() && self.can_do_without(&current, *store);
             healthy.contains(store) || (!has_candidate && self.store(*store).health.is_damaged && !may_leave)
         };
@@ -183,7 +183,7 @@ impl Planner<'_> {
 
     /// Removes all surplus voters at once, so that their number is never even in between.
     fn shrink(&self, voters: &[StoreId]) -> StoreList {
-        let mut voters = StoreList::from_slice(voters);
+        let mut voters = StoreList::from(voters);
         while voters.len() > self.rules.voters() {
             let worst = voters.iter().copied().min_by_key(|store| {
                 let is_caught_up = !self.range.details().lagging.contains(store);
@@ -205,7 +205,7 @@ impl Planner<'_> {
 
     /// Adds voters until their number is odd or is the one that the policy requires.
     fn grow(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
-        let mut next = StoreList::from_slice(voters);
+        let mut next = StoreList::from(voters);
         loop {
             let added = &next[voters.len()..];
             let store = self.choose(&next, added, None, |store| self.fit(&with(&next, store)))?;

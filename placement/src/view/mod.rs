@@ -33,7 +33,7 @@ use crate::topology::Location;
 use crate::{DerivedPolicies, LeaderPolicy, Member, PolicySet};
 
 /// The locations of a short list of stores.
-pub(crate) type Locations<'a> = SmallVec<[&'a Location; 5]>;
+pub(crate) type Locations<'a> = SmallVec<&'a Location, 5>;
 
 /// Everything that the driver knows about the cluster.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use flotilla_types::{
 use smallvec::SmallVec;
 
 /// A short list of stores, such as the voters of a range.
-pub(crate) type StoreList = SmallVec<[StoreId; 5]>;
+pub(crate) type StoreList = SmallVec<StoreId, 5>;
 
 /// The position of a range in the view. It never changes, but is given to another range after a merge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -37,7 +37,7 @@ pub(crate) struct Range {
     pub(crate) term: Term,
     pub(crate) size_bytes: u64,
     pub(crate) load: RangeLoad,
-    pub(crate) successors: SmallVec<[StoreId; 2]>,
+    pub(crate) successors: SmallVec<StoreId, 2>,
     /// Since when the range has been neither split nor busy. `None` until its size is reported after a split.
     pub(crate) quiet_since: Option<Duration>,
     /// Whether the range has been merged into a neighbour, so that it only occupies its slot.

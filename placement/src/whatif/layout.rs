@@ -40,7 +40,7 @@ impl Replica {
 /// loss of any one datacenter. A cluster has few shapes, however many ranges it has.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) struct Shape {
-    roles: SmallVec<[Role; 5]>,
+    roles: SmallVec<Role, 5>,
     /// The numbers of incoming and outgoing voters, including those that are down.
     voters: (usize, usize),
 }
@@ -50,7 +50,7 @@ pub(super) struct Shape {
 pub(super) struct Layout<'a> {
     descriptor: &'a RangeDescriptor,
     /// The present leader, then the voters in election order, then the other replicas.
-    replicas: SmallVec<[Replica; 5]>,
+    replicas: SmallVec<Replica, 5>,
 }
 
 impl<'a> Layout<'a> {
@@ -65,7 +65,7 @@ impl<'a> Layout<'a> {
             let role = Role { datacenter: network.nodes()[node].datacenter, kind, votes, may_lead, is_holder };
             Some(Replica { store, node, role })
         });
-        let mut replicas: SmallVec<[Replica; 5]> = live.collect();
+        let mut replicas: SmallVec<Replica, 5> = live.collect();
         let order = descriptor.election_order(&range.successors);
         replicas.sort_by_key(|replica| {
             let rank = order.iter().position(|store| *store == replica.store);
@@ -82,8 +82,8 @@ impl<'a> Layout<'a> {
     }
 
     /// Returns the datacenters that have a replica, each once.
-    pub(super) fn datacenters(&self) -> SmallVec<[Datacenter; 5]> {
-        let mut datacenters: SmallVec<[_; 5]> = self.replicas.iter().map(Replica::datacenter).collect();
+    pub(super) fn datacenters(&self) -> SmallVec<Datacenter, 5> {
+        let mut datacenters: SmallVec<_, 5> = self.replicas.iter().map(Replica::datacenter).collect();
         datacenters.sort_unstable();
         datacenters.dedup();
         datacenters
@@ -127,7 +127,7 @@ impl<'a> Layout<'a> {
     /// Returns the slowest round trip that the fastest quorum of `leader` needs. Returns `None` if the round trip to
     /// one of its voters is unknown, because that voter might be part of the fastest quorum.
     pub(super) fn quorum_round_trip(&self, leader: &Replica, network: &Network<'_>) -> Option<Duration> {
-        let mut responses: SmallVec<[_; 5]> = SmallVec::new();
+        let mut responses: SmallVec<_, 5> = SmallVec::new();
         responses.push((Duration::ZERO, leader.store));
         for voter in self.followers(leader, network).filter(|follower| follower.role.votes) {
             responses.push((network.round_trip(leader.datacenter(), voter.datacenter())?, voter.store));

@@ -18,7 +18,7 @@ use crate::{Policy, RangeSnapshot};
 /// The rate of a shorter repair is averaged over this many seconds, because clients do not notice so short a burst.
 const SECONDS_MIN: f64 = 1.0;
 
-type Datacenters = SmallVec<[Datacenter; 5]>;
+type Datacenters = SmallVec<Datacenter, 5>;
 
 /// The snapshots from one datacenter to another.
 #[derive(Clone, Copy)]

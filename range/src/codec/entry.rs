@@ -40,7 +40,7 @@ pub struct EntryCommand {
 }
 
 /// The commands of one entry. With many ranges, most entries have one or two.
-pub type EntryCommands = SmallVec<[EntryCommand; 2]>;
+pub type EntryCommands = SmallVec<EntryCommand, 2>;
 
 /// A decoded payload.
 #[derive(Debug, Clone, PartialEq, Eq)]

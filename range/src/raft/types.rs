@@ -236,7 +236,7 @@ pub struct SnapshotIn {
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Outbox {
     /// Messages for the Raft connection.
-    pub messages: SmallVec<[(StoreId, Envelope); 2]>,
+    pub messages: SmallVec<(StoreId, Envelope), 2>,
     /// Heartbeats, to be coalesced per store (docs/design/leases.md, 7.1). The raftstore fills in `sleep_at` and
     /// `keep_from`.
     pub heartbeats: Vec<(StoreId, RaftHeartbeat)>,
@@ -271,11 +271,11 @@ pub struct GroupReady {
     /// The number to pass to `Group::persisted` once `log_ops` are durable, or `None` if no such call is needed.
     pub number: Option<u64>,
     /// The operations to write to the log, in one batch.
-    pub log_ops: SmallVec<[LogOp; 1]>,
+    pub log_ops: SmallVec<LogOp, 1>,
     /// Messages to send immediately.
     pub sends: Outbox,
     /// Append responses to send as soon as `log_ops` are durable, without another call into the group.
-    pub acks: SmallVec<[(StoreId, Envelope); 2]>,
+    pub acks: SmallVec<(StoreId, Envelope), 2>,
     /// Stores to which a `PeerMessage::Release` for the given term must be sent (docs/design/leases.md, 5.2).
     pub releases: Vec<(StoreId, Term)>,
     /// Entries to apply, in order. Call `Group::apply_conf_change` for each configuration change, and

@@ -11,7 +11,6 @@ use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply,
     ReplicaId, ReplyWaits, RequestId, StoreId, Timestamp,
 };
-use smallvec::smallvec;
 
 use super::apply::{AppliedEntry, RangeState};
 use super::clock_queue::ClockQueue;
@@ -336,7 +335,7 @@ impl ReplicaCore {
 
     /// Encodes the data of a Raft entry that holds one internal command.
     pub(super) fn encode_command(&self, command: &Command) -> Bytes {
-        self.encode_entry(smallvec![internal(command)])
+        self.encode_entry([internal(command)].into())
     }
 
     /// Returns the command that gives this replica the lease.
@@ -351,7 +350,7 @@ impl ReplicaCore {
             return;
         }
         let close = Command::Close { at: ctx.now.minus(CLOSED_TIMESTAMP_LAG) };
-        let data = self.encode_entry(smallvec![internal(&self.lease_start(ctx)), internal(&close)]);
+        let data = self.encode_entry([internal(&self.lease_start(ctx)), internal(&close)].into());
         if let Err(error) = self.group.propose_lease_start(ctx, data) {
             tracing::debug!(range = %self.range(), %error, "could not propose LeaseStart; will retry");
         }

@@ -135,7 +135,7 @@ impl<'a> FrameWriter<'a> {
 
     /// Compresses `body` and builds the next frame from it.
     fn seal(&mut self, span: u8, pairs: u32, body: &[u8]) -> Bytes {
-        let packed = lz4_flex::compress_prepend_size(body);
+        let packed = lz4_flex::block::compress_prepend_size(body);
         let mut frame = BytesMut::with_capacity(HEADER + packed.len());
         frame.put_u8(VERSION);
         frame.put_u64(self.id.from.0);
@@ -182,8 +182,8 @@ impl Frame {
         if unpacked as usize > FRAME_BYTES_MAX {
             return Err(FrameError::Malformed("decompressed size exceeds the limit"));
         }
-        let body =
-            lz4_flex::decompress_size_prepended(packed).map_err(|_| FrameError::Malformed("decompression failed"))?;
+        let body = lz4_flex::block::decompress_size_prepended(packed)
+            .map_err(|_| FrameError::Malformed("decompression failed"))?;
         let id = SnapshotId { from: StoreId(u64_at(1)), number: u64_at(9) };
         Ok(Self { id, number, span: bytes[21], pairs: u32_at(22), body })
     }

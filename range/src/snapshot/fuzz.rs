@@ -59,11 +59,11 @@ fn frames(mut input: &[u8]) -> Vec<Bytes> {
         frames.push(match form {
             FORM_FRAME => Bytes::copy_from_slice(content),
             FORM_COMPRESSED => frame(frames.len(), span, pairs, content),
-            _ => frame(frames.len(), span, pairs, &lz4_flex::compress_prepend_size(content)),
+            _ => frame(frames.len(), span, pairs, &lz4_flex::block::compress_prepend_size(content)),
         });
     }
     let trailer = [&total.to_be_bytes()[..], &checksum.to_be_bytes()].concat();
-    frames.push(frame(frames.len(), TRAILER_SPAN, 0, &lz4_flex::compress_prepend_size(&trailer)));
+    frames.push(frame(frames.len(), TRAILER_SPAN, 0, &lz4_flex::block::compress_prepend_size(&trailer)));
     frames
 }
 
@@ -151,7 +151,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let content = match form {
             FORM_FRAME => frame.to_vec(),
             FORM_COMPRESSED => frame[HEADER..].to_vec(),
-            _ => lz4_flex::decompress_size_prepended(&frame[HEADER..]).expect("the frame is valid"),
+            _ => lz4_flex::block::decompress_size_prepended(&frame[HEADER..]).expect("the frame is valid"),
         };
         // The header ends with the span, the pair count and the checksum.
         let (span, pairs) = (frame[HEADER - 9], frame[HEADER - 5]);

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use flotilla_types::{Command, Key, KeySpan, Read, SplitAdvice, TxnOp};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::split_key::split_key;

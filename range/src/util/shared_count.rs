@@ -14,7 +14,7 @@ impl SharedCount {
 
     /// Adds one unless the count has reached `limit`. Returns whether it did.
     pub(crate) fn try_increment(&self, limit: usize) -> bool {
-        self.0.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| (count < limit).then_some(count + 1)).is_ok()
+        self.0.try_update(Ordering::SeqCst, Ordering::SeqCst, |count| (count < limit).then_some(count + 1)).is_ok()
     }
 
     pub(crate) fn subtract(&self, amount: usize) {

@@ -83,7 +83,6 @@ impl Backups {
 
     /// Runs a request that the owner of a job has passed to [`BackupPeers::call`](crate::BackupPeers::call), for as
     /// long as the caller polls the responses.
-    #[must_use]
     pub fn serve(&self, request: Bytes) -> FallibleStream<'_, Bytes> {
         tasks::serve(&self.env, request)
     }

@@ -261,8 +261,7 @@ impl EventLog {
 
     fn stamp(&self, mut event: Event) -> (Key, Event) {
         (event.time, event.node, event.user) = (records::now(&self.router), self.node, self.user.clone());
-        let end = (0..=MESSAGE_BYTES_MAX).rfind(|end| event.message.is_char_boundary(*end));
-        event.message.truncate(end.unwrap_or_default());
+        event.message.truncate(event.message.floor_char_boundary(MESSAGE_BYTES_MAX));
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         (records::key(PREFIX, &[event.time, self.node.0, sequence]), event)
     }

@@ -24,8 +24,7 @@ pub(super) async fn create(editor: &mut Editor<'_>, statement: &CreatePublicatio
     let (actions, tables) = (actions(&statement.options, Actions::ALL)?, listed(editor, &statement.pubobjects)?);
     let mut members = BTreeMap::new();
     add(editor, &mut members, &tables).await?;
-    let (header, members) =
-        (editor.new_header(database, name).await?, Some(members).filter(|_| !statement.for_all_tables));
+    let (header, members) = (editor.new_header(database, name).await?, (!statement.for_all_tables).then_some(members));
     editor.put(Descriptor::Publication(Arc::new(Publication { header, actions, members })));
     Ok(())
 }

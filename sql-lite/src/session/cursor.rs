@@ -55,7 +55,7 @@ pub(super) async fn declare(executor: &mut Executor<'_, '_>, statement: &Declare
         columns: prepared.columns.clone(),
         statement: Arc::new(prepared),
         parameters: Vec::new(),
-        formats: smallvec::smallvec![if has(BINARY) { Format::Binary } else { Format::Text }],
+        formats: [if has(BINARY) { Format::Binary } else { Format::Text }].into(),
         has_started: true,
         rows: Some(rows),
         cursor: Some(Arc::clone(&cursor)),

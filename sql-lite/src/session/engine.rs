@@ -164,7 +164,7 @@ impl Engine {
         // The sessions' generators are seeded from stream 0.
         let mut hash_rng = ChaCha12Rng::from_seed(config.seed);
         hash_rng.set_stream(1);
-        let spill = SpillSpace::new(spill, config.spill_bytes, rand::Rng::random(&mut hash_rng));
+        let spill = SpillSpace::new(spill, config.spill_bytes, rand::RngExt::random(&mut hash_rng));
         let memory = NodeMemory::with_budgets(
             router.memory().child("sql", config.memory_bytes),
             router.memory().child("sql_temporaries", config.temporary_bytes),
@@ -212,14 +212,12 @@ impl Engine {
 
     /// Returns the task that analyzes tables after loads and large changes, while `is_enabled` returns true. It never
     /// ends, and needs a thread with [`STACK_BYTES`](crate::STACK_BYTES). Run at most one for each engine.
-    #[must_use]
     pub fn analyze_automatically(&self, is_enabled: Box<dyn Fn() -> bool + Send + Sync>) -> BoxFuture<'static, ()> {
         ddl::analyze_automatically(self.0.catalog.clone(), is_enabled)
     }
 
     /// Returns the task that puts the cluster setting `sql.cut_off_period` into effect. `setting` returns the node's
     /// copy of it. The task never ends, and needs a thread with [`STACK_BYTES`](crate::STACK_BYTES).
-    #[must_use]
     pub fn follow_cut_off_period(&self, setting: Box<dyn Fn() -> Duration + Send + Sync>) -> BoxFuture<'static, ()> {
         Box::pin(self.0.catalog.clone().follow_cut_off_period(setting))
     }
@@ -277,7 +275,6 @@ impl Engine {
     }
 
     /// Returns the names with which to format keys. This takes up to two seconds without a quorum.
-    #[must_use]
     pub fn key_names(&self) -> BoxFuture<'_, KeyNames> {
         Box::pin(self.0.catalog.names())
     }
@@ -326,7 +323,6 @@ impl Engine {
     /// Returns whether no statement can run here, although one might on another node: this process is
     /// [cut off](Router::is_cut_off), cannot read the catalog, and has no copy that `sql.cut_off_period` keeps valid.
     /// It sends a request only while the first of these holds.
-    #[must_use]
     pub fn is_cut_off(&self) -> BoxFuture<'_, bool> {
         let (node, deadline) = (&self.0, self.0.now() + CUT_OFF_CHECK_TIMEOUT);
         Box::pin(async move { node.router.is_cut_off() && node.catalog.current(deadline).await.is_err() })
@@ -342,7 +338,7 @@ impl Engine {
         };
         let (settings, skipped) = Box::pin(node.initial_settings(&options, database.header().id, &snapshot)).await?;
         node.databases.remove_dropped(database.header().id, &snapshot);
-        let rng = ChaCha12Rng::from_seed(rand::Rng::random(&mut *node.rng.lock()));
+        let rng = ChaCha12Rng::from_seed(rand::RngExt::random(&mut *node.rng.lock()));
         let shared = Arc::new(Shared::new(Arc::clone(node), options, database.header().id, settings, rng));
         if !shared.environment(snapshot.clone()).has_privilege(&shared.user, database.header(), Privilege::Connect) {
             let error = error!(INSUFFICIENT_PRIVILEGE, "permission denied for database \"{name}\"");

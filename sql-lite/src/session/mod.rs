@@ -376,7 +376,7 @@ impl Session {
             statement,
             parameters,
             columns,
-            formats: SmallVec::from_slice(formats),
+            formats: SmallVec::from(formats),
             has_started: false,
             rows: None,
             cursor: None,

@@ -315,7 +315,7 @@ impl PlanCache {
 
     /// Returns the variants of the shape of `key`, newest first. Comparing their literals can take long, so that is
     /// done without the lock.
-    pub(super) fn variants(&self, key: &CacheKey<'_>) -> SmallVec<[Arc<Variant>; 4]> {
+    pub(super) fn variants(&self, key: &CacheKey<'_>) -> SmallVec<Arc<Variant>, 4> {
         let Entries { users, clock, .. } = &mut *self.entries.lock();
         let entry = users.get_mut(key.user).and_then(|user| user.shapes.get_mut(&key.shape.text));
         let Some(entry) = entry else { return SmallVec::new() };

@@ -29,7 +29,7 @@ pub(super) struct Portal {
     pub(super) parameters: Vec<Datum>,
     /// `None` if the statement returns no rows.
     pub(super) columns: Option<Columns>,
-    pub(super) formats: SmallVec<[Format; 8]>,
+    pub(super) formats: SmallVec<Format, 8>,
     pub(super) has_started: bool,
     pub(super) rows: Option<Box<Rows>>,
     /// Set if `DECLARE` created the portal.

@@ -38,7 +38,6 @@ impl ScanProcessor {
     ///
     /// Another thread cannot drop the future while it computes, which for one row can take minutes. The program
     /// therefore also stops when the last strong reference of `waiter` is dropped.
-    #[must_use]
     pub fn process(&self, scan: LocalScan, waiter: Weak<()>) -> BoxFuture<'static, Result<RangeReply, RangeError>> {
         let node = self.0.upgrade();
         Box::pin(async move {

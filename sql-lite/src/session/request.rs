@@ -34,7 +34,7 @@ const STARVED_AFTER: Duration = Duration::from_secs(5);
 pub(super) struct Outbox<'a> {
     /// `None` for `Sync`, which has no output of its own.
     client: Option<&'a mut dyn Client>,
-    held: SmallVec<[Output; 3]>,
+    held: SmallVec<Output, 3>,
     held_bytes: usize,
     /// The number of messages that have been passed to the client.
     sent: usize,

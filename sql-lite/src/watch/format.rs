@@ -39,8 +39,7 @@ pub(super) struct LinePart {
 
 /// Divides `text` at the last character boundary at or below `bytes`.
 fn split_at_most(text: &str, bytes: usize) -> (&str, &str) {
-    let end = (0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end));
-    text.split_at(end.unwrap_or(0))
+    text.split_at(text.floor_char_boundary(bytes))
 }
 
 impl LinePart {

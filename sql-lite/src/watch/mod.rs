@@ -112,7 +112,6 @@ pub struct TableWatch {
 impl Engine {
     /// Opens a watch on a table. Fails if the table does not exist at the cursor, or the user may not read it.
     /// `deadline` is on the monotonic clock, and limits only the opening.
-    #[must_use]
     pub fn watch_table(
         &self,
         request: TableWatchRequest,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::thread;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::log::memory::MemoryLog;

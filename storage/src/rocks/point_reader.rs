@@ -195,14 +195,12 @@ mod tests {
         let engine = Arc::new(RocksEngine::open(dir.path(), options).unwrap());
         let mut batch = WriteBatch::default();
         let key = |name: u8| Key::new(vec![name]);
-        for name in [b'a', b'c'] {
+        for name in *b"ac" {
             mvcc::write(&mut batch, &key(name), Timestamp::from_wall(name.into()), Some(b"v"), None);
         }
         engine.write(&batch).unwrap();
         let point_reader = engine.point_reader();
-        let found = || {
-            [b'a', b'b', b'c'].map(|name| mvcc::newest(&point_reader, &key(name)).unwrap().map(|v| v.timestamp.wall))
-        };
+        let found = || b"abc".map(|name| mvcc::newest(&point_reader, &key(name)).unwrap().map(|v| v.timestamp.wall));
         assert_eq!(found(), [Some(97), None, Some(99)]);
         point_reader.release_if_idle();
         point_reader.release_if_idle();

@@ -4,6 +4,6 @@ from harness import JOBS
 
 
 def run(database, workspace):
-    workspace.use_node("typeorm", "typeorm@0.3", "pg@8")
+    workspace.use_node("typeorm", "typeorm@1.1", "pg@8")
     server = [database.host, database.port, database.user, database.name]
     return workspace.run("node", "--no-deprecation", JOBS / "typeorm_shop.js", *server).strip()

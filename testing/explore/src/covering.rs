@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::space::{Point, Space, Value, ValueSet, members};

@@ -8,7 +8,7 @@ use flotilla_kv::{KvError, Router, TxnOptions, WatchRequest};
 use flotilla_sim::{Cluster, Pending};
 use flotilla_sql_lite::data_span;
 use flotilla_types::{ConfTarget, Key, KeySpan, StoreId, Strength, Wait, Write, keys};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::sql::harness::{Recorder, SqlCluster, with_stack};

@@ -15,7 +15,7 @@ use flotilla_system::policies;
 use flotilla_system::settings::{self, Assignment};
 use flotilla_types::{KeySpan, Locality, StoreId, keys};
 use futures::channel::oneshot;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 

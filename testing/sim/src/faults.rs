@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_range::event::Event;
 use flotilla_storage::keys::{self, PhysicalSpan};
 use flotilla_types::{KeySpan, Locality, RangeId, StoreId};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 

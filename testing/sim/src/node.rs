@@ -36,7 +36,7 @@ use flotilla_types::{
     RangeReply, RangeSettings, ReplicaHash, SafetyRule, SafetySwitches, StoreHealth, StoreId, Timestamp, VersionRange,
 };
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use rand_chacha::ChaCha8Rng;
 

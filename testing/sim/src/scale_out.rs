@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
 use flotilla_types::{Key, Write, keys};
 use futures::future::try_join_all;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::Cluster;

@@ -6,7 +6,7 @@ use flotilla_kv::WatchConfig;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{Locality, SafetyRule, StoreId, Tier};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// The names of the datacenters of a cluster that has any. Stores are assigned to them in turn.

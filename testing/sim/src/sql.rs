@@ -21,7 +21,7 @@ use flotilla_system::{RangeIds, auth};
 use flotilla_types::{Locality, StoreId};
 use futures::future::{BoxFuture, Either, join_all, select};
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::runtime::control::Call;

@@ -138,7 +138,7 @@ impl Pool {
     /// Takes `amount` if the total then stays within `limit`. Otherwise returns the current total.
     fn take(&self, amount: usize, limit: usize) -> Result<(), usize> {
         let add = |used: usize| used.checked_add(amount).filter(|sum| *sum <= limit);
-        self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).map(drop)
+        self.used.try_update(Ordering::SeqCst, Ordering::SeqCst, add).map(drop)
     }
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::Client;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::args::Geo as Args;
 use crate::cluster::{self, Link, Mesh, Servers};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_client::{Batch, Branch, Client, Error, Transact, TxnOptions, Writes};
-use rand::Rng;
+use rand::RngExt;
 
 use super::KEYS;
 use crate::error::TargetError;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use flotilla_client::Client;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 
 use self::store::{AccountStore, Balances};
 use super::sweep::each_load;

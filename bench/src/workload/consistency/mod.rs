@@ -26,7 +26,7 @@ use std::time::{Duration, Instant, SystemTime};
 use flotilla_client::{Client, TxnOptions};
 use flotilla_types::nanoseconds;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use serde::Serialize;
 
 use crate::args::{Consistency as Args, IsolationArg, RunArgs};

@@ -5,7 +5,7 @@ use std::future::Future;
 
 use bytes::Bytes;
 use flotilla_client::{Branch, Client, Error, Transact, Transacted};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::history::Op;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_client::{Client, Error, OpenTxn, Outcome, Timestamp, Txn, TxnHandle};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::history::{Op, TxnOutcome};

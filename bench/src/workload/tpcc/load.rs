@@ -15,7 +15,7 @@ use indicatif::ProgressBar;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::scale::{DISTRICTS, Scale, initial_last_name};
 use crate::args::{IsolationArg, TpccLoad};

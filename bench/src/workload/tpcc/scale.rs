@@ -1,6 +1,6 @@
 //! The size of a TPC-C database, and the random values that depend on it (clauses 2.1.6 and 4.3.2).
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::error::BenchError;

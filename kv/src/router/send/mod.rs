@@ -212,10 +212,10 @@ struct Attempts {
     /// The monotonic time at which this node first appeared to be cut off from the range.
     cut_off_since: Option<Duration>,
     /// The stores tried in the current round.
-    tried: SmallVec<[StoreId; 4]>,
+    tried: SmallVec<StoreId, 4>,
     /// The tried stores that responded `NotLeaseholder` without naming a leader outside the descriptor. If they form a
     /// quorum, the range is probably electing a leader, and the request does not wait for another lookup.
-    electing: SmallVec<[StoreId; 4]>,
+    electing: SmallVec<StoreId, 4>,
     /// The monotonic time at which such a quorum was first seen.
     electing_since: Option<Duration>,
     /// The highest term that a `NotLeaseholder` response has reported.

@@ -78,13 +78,13 @@ fn index_of(key: &Key) -> Index {
 
 /// The index of a span's start key, and its projection, which is `None` for whole values.
 type Group = (Index, Option<Projection>);
-type Spans = SmallVec<[KeySpan; 1]>;
+type Spans = SmallVec<KeySpan, 1>;
 
 /// The spans that a transaction has read.
 #[derive(Debug, Default)]
 pub(crate) struct ReadSet {
     /// Sorted by group. Most statements make one read, which needs no allocation.
-    groups: SmallVec<[(Group, Spans); 1]>,
+    groups: SmallVec<(Group, Spans), 1>,
     span_count: usize,
     key_bytes: usize,
     /// The value of `key_bytes` after the spans were last condensed.

@@ -98,7 +98,7 @@ pub(crate) struct GroupWritten {
 /// The writes that a transaction has accepted, and the sequence numbers that it has used and rolled back.
 pub(crate) struct WriteSet {
     seq: Seq,
-    savepoints: SmallVec<[Seq; 4]>,
+    savepoints: SmallVec<Seq, 4>,
     ignored: Ignored,
     buffer: WriteBuffer,
     /// Whether the commit has to check that the keys in `buffer` are absent.

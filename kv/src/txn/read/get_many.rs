@@ -52,7 +52,7 @@ pub(crate) enum KeyRead {
 }
 
 /// The result for each key of a batch that has one, and the timestamp at which it is valid.
-pub(crate) type Results = SmallVec<[Option<(Timestamp, KeyRead)>; 1]>;
+pub(crate) type Results = SmallVec<Option<(Timestamp, KeyRead)>, 1>;
 
 /// The reply to one request, and the number of its keys.
 type Response = Result<(RangeReply, usize), Failed>;
@@ -438,9 +438,9 @@ async fn read_groups(
     header: &TxnHeader,
     keys: &[Key],
     batch: &Batch,
-) -> SmallVec<[(usize, Response); 1]> {
+) -> SmallVec<(usize, Response), 1> {
     if keys.len() == 1 {
-        return SmallVec::from_buf([(0, read_group(router, header, keys, *batch).await)]);
+        return SmallVec::from([(0, read_group(router, header, keys, *batch).await)]);
     }
     let skips = batch.lock.is_some() && batch.wait == Wait::Skip;
     let keys_max = if skips { 1 } else { GROUP_MAX };

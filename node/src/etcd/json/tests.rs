@@ -4,7 +4,7 @@ use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions, Value};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::fuzz::transcode;
 use super::request::{DEPTH_MAX, ELEMENTS_MAX, TEXT_BYTES_MAX};

@@ -30,7 +30,7 @@ impl QueueLimit {
         let needed = self.above_reserve(*queued + bytes) - self.above_reserve(*queued);
         let is_empty = *queued == 0;
         let borrow = |borrowed: usize| (is_empty || borrowed + needed <= self.pool).then_some(borrowed + needed);
-        let fits = needed == 0 || self.borrowed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, borrow).is_ok();
+        let fits = needed == 0 || self.borrowed.try_update(Ordering::Relaxed, Ordering::Relaxed, borrow).is_ok();
         if fits {
             *queued += bytes;
         }

@@ -79,7 +79,7 @@ impl ReceiveManager {
             let queue = "the engine's flush and compaction backlog".into();
             return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
         }
-        let admitted = self.in_flight.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| {
+        let admitted = self.in_flight.try_update(Ordering::AcqRel, Ordering::Acquire, |n| {
             (n < SNAPSHOTS_RECEIVED_MAX as usize).then_some(n + 1)
         });
         if admitted.is_err() {

@@ -41,7 +41,7 @@ mod tests {
         let (gate, files) = (IngestGate::default(), AtomicU32::new(0));
         // A compaction removes one file during each poll.
         let compact = |files: u32| files.checked_sub(1);
-        let is_backlogged = || files.fetch_update(Ordering::SeqCst, Ordering::SeqCst, compact).is_ok();
+        let is_backlogged = || files.try_update(Ordering::SeqCst, Ordering::SeqCst, compact).is_ok();
         let ingest = || assert_eq!(files.fetch_add(2, Ordering::SeqCst), 0);
         std::thread::scope(|scope| {
             for _ in 0..4 {

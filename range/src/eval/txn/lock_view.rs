@@ -28,7 +28,7 @@ const ABORTED_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(crate) struct UnreplicatedLocks {
     /// The keys that one request has locked usually share a record.
-    by_key: BTreeMap<Key, SmallVec<[Arc<LockRecord>; 1]>>,
+    by_key: BTreeMap<Key, SmallVec<Arc<LockRecord>, 1>>,
     /// Transaction ids begin with their issue time, so the oldest transaction sorts first.
     by_txn: BTreeSet<(TxnId, Key)>,
     /// The total of [`key_bytes`].

@@ -129,7 +129,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use flotilla_types::{LogIndex, RangeId};
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha8Rng;
 
     use super::*;

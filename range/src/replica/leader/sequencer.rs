@@ -28,7 +28,7 @@ use crate::event::{PoolFull, PooledReads, ReadHandle};
 use crate::replica::request::PendingRequest;
 
 /// The requests that share a latch, in arrival order. Boxed because they move between the queues.
-pub(super) type Requests = SmallVec<[Box<PendingRequest>; 2]>;
+pub(super) type Requests = SmallVec<Box<PendingRequest>, 2>;
 
 /// Identifies a request by its latch, and by a number that orders the requests of that latch.
 type Slot = (LatchId, u64);

@@ -531,7 +531,7 @@ impl<'a> Sequencer<'a> {
     fn start_checkpoint(&mut self) {
         if self.checkpoints.running.is_none() {
             self.pace.begin_checkpoint(self.log.mono());
-            let previous = Some(self.checkpoints.newest).filter(|_| self.checkpoints.is_own);
+            let previous = self.checkpoints.is_own.then_some(self.checkpoints.newest);
             self.checkpoints.running = Some(self.spawn(checkpoint::advance(self.log.clone(), previous)));
         }
     }

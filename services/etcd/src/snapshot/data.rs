@@ -277,7 +277,7 @@ impl CheckpointData {
     pub(crate) async fn count(&self, range: &KeyRange, deadline: Duration) -> Result<i64> {
         let cached = self.counts.lock().iter().find(|(counted, _)| counted == range).map(|(_, count)| *count);
         let mut count = cached.unwrap_or_default();
-        let mut rest = Some(self.name.key_rows(range)).filter(|_| cached.is_none() && !range.is_empty());
+        let mut rest = (cached.is_none() && !range.is_empty()).then_some(self.name.key_rows(range));
         while let Some(span) = rest {
             let (rows, resume) = self.scan(span.clone(), (0, self.page_bytes), deadline).await?;
             count += rows.len() as i64;

@@ -101,8 +101,7 @@ impl<'a> EventBuilder<'a> {
             position = earlier.len();
             let changed: BTreeSet<&Bytes> = earlier.iter().map(|change| &change.key).collect();
             let range = delete.selection.range.intersection(&self.watcher.range);
-            let mut rest =
-                Some(Selection { range, lease: delete.selection.lease }).filter(|_| self.watcher.wants_deletes);
+            let mut rest = self.watcher.wants_deletes.then_some(Selection { range, lease: delete.selection.lease });
             while let Some(mut selection) = rest {
                 let page = data.page(&selection, 0, self.deadline).await?;
                 for (key, record) in page.rows {

@@ -51,7 +51,7 @@ impl Guard {
 
 /// A sorted set of guards. Each READ COMMITTED statement copies it, which for a few relations allocates nothing.
 #[derive(Clone, Default)]
-pub(super) struct Guards(SmallVec<[Guard; 8]>);
+pub(super) struct Guards(SmallVec<Guard, 8>);
 
 impl Guards {
     pub(super) fn all(&self) -> &[Guard] {

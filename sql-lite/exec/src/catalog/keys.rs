@@ -19,9 +19,9 @@ fn key(kind: u8, suffix: &[u8]) -> Key {
 
 /// Returns the span between two keys of one kind. They share an allocation, because each transaction needs such spans.
 fn span_between(kind: u8, start: &[u8], end: &[u8]) -> KeySpan {
-    let mut both = SmallVec::<[u8; 64]>::new();
+    let mut both = SmallVec::<u8, 64>::new();
     for part in [PREFIX.as_bytes(), &[kind], start, PREFIX.as_bytes(), &[kind], end] {
-        both.extend_from_slice(part);
+        both.extend_from_slice_copy(part);
     }
     let mut rest = Bytes::from_owner(both);
     KeySpan { start: Key::new(rest.split_to(PREFIX.as_bytes().len() + 1 + start.len())), end: Key::new(rest) }

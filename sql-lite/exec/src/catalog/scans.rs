@@ -50,7 +50,7 @@ impl Catalog {
 /// The scans of one statement, which are added to those of the process when it ends.
 pub(crate) struct ScanTally<'a> {
     catalog: &'a Catalog,
-    counts: SmallVec<[(Oid, ScanCount); 2]>,
+    counts: SmallVec<(Oid, ScanCount), 2>,
 }
 
 impl<'a> ScanTally<'a> {

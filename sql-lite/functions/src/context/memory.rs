@@ -511,7 +511,7 @@ impl MemoryBudget {
         let row_allowance = self.0.row_allowance.load(Ordering::Relaxed);
         let limit = self.0.limit.saturating_add(row_allowance);
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= limit);
-        let before = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| kind.exceeded(limit))?;
+        let before = used.try_update(Ordering::Relaxed, Ordering::Relaxed, add).map_err(|_| kind.exceeded(limit))?;
         if let Err(error) = kind.take(bytes, row_allowance) {
             used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(error);

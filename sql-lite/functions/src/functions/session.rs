@@ -3,7 +3,7 @@
 use flotilla_sql_types::error::{Result, error};
 use flotilla_sql_types::schema::Oid;
 use flotilla_sql_types::value::{Datum, Type};
-use rand::RngCore;
+use rand::Rng;
 
 use super::declared::*;
 use super::{Args, Body, Declared, Effect, Function};

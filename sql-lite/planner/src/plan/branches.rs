@@ -22,7 +22,7 @@ const KEYS_MAX: usize = 8;
 const ENTRY_BYTES: usize = 112;
 
 /// The positions of some branches, in ascending order.
-pub(super) type Positions = SmallVec<[usize; 2]>;
+pub(super) type Positions = SmallVec<usize, 2>;
 
 pub(super) struct BranchIndex {
     /// The variables that the conditions compare with constants, with their casts.
@@ -72,7 +72,7 @@ impl BranchIndex {
     pub(super) fn candidates(&self, values: &[Datum]) -> Positions {
         let mut positions = self.others.clone();
         if let Some(matches) = self.by_values.get(values) {
-            positions.extend_from_slice(matches);
+            positions.extend(matches);
             positions.sort_unstable();
         }
         positions

@@ -320,7 +320,7 @@ impl<'a> Evaluator<'a> {
         })
     }
 
-    fn eval_all<'p>(&mut self, exprs: &'p [Expr]) -> Evaluated<'p, SmallVec<[Datum; 3]>> {
+    fn eval_all<'p>(&mut self, exprs: &'p [Expr]) -> Evaluated<'p, SmallVec<Datum, 3>> {
         let mut values = SmallVec::with_capacity(exprs.len());
         for expr in exprs {
             values.push(self.eval(expr)?);

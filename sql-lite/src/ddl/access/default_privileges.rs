@@ -115,7 +115,7 @@ pub(in crate::ddl) fn for_new_object(object: &Descriptor, editor: &Editor<'_>) -
         stored(header.parent).into_iter().flat_map(Acl::items).for_each(|item| acl.grant(item));
     }
     if acl.is_equivalent(&initial) {
-        return Some(initial).filter(|_| !kind.public().is_empty());
+        return (!kind.public().is_empty()).then_some(initial);
     }
     sort(&mut acl, editor);
     Some(acl)

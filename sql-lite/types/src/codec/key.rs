@@ -226,7 +226,7 @@ fn encode_float(number: f64, out: &mut Vec<u8>) {
 }
 
 fn encode_numeric(number: &Numeric, out: &mut Vec<u8>) {
-    let mut digits = SmallVec::<[u8; 20]>::new();
+    let mut digits = SmallVec::<u8, 20>::new();
     let (sign, scale) = match number {
         Numeric::NegativeInfinity => return out.push(NUMERIC_NEGATIVE_INFINITY),
         Numeric::Infinity => return out.push(NUMERIC_INFINITY),

@@ -320,7 +320,7 @@ impl<'a> IndexCodec<'a> {
                 (None, Ok(found)) => fields[found].outputs.push(output),
                 (None, Err(place)) => {
                     let missing = missing_value(column, budget)?;
-                    fields.insert(place, FieldDecoder { id, missing, outputs: Outputs::from_buf([output]) });
+                    fields.insert(place, FieldDecoder { id, missing, outputs: Outputs::from([output]) });
                 }
             }
         }
@@ -418,7 +418,7 @@ pub fn last_column_id(value: &[u8]) -> Result<ColumnId> {
 }
 
 /// The indexes into the requested positions that refer to one column.
-type Outputs = SmallVec<[usize; 1]>;
+type Outputs = SmallVec<usize, 1>;
 
 /// Decodes chosen columns from the entries of one index. It reads no further than the last of them.
 pub struct RowDecoder {

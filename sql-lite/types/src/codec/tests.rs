@@ -82,7 +82,7 @@ fn entry(table: &Table, index: &Index, row: &[Datum]) -> (flotilla_types::Key, b
 
 #[test]
 fn keys_preserve_order_across_types() {
-    let values = super::fuzz::samples();
+    let values = fuzz::samples();
     for left in &values {
         values.iter().for_each(|right| check_order(left, right, order(0)));
     }

@@ -210,10 +210,8 @@ pub struct ErrorFields {
 /// Truncates a text that quotes a large value. Errors are logged, stored in job records and held for slow clients.
 fn shortened(text: String) -> String {
     const BYTES_MAX: usize = 16 << 10;
-    match (BYTES_MAX..text.len()).find(|end| text.is_char_boundary(*end)) {
-        Some(end) => format!("{}...", &text[..end]),
-        None => text,
-    }
+    let end = text.ceil_char_boundary(BYTES_MAX);
+    if end < text.len() { format!("{}...", &text[..end]) } else { text }
 }
 
 impl SqlError {

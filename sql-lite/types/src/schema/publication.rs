@@ -77,7 +77,7 @@ impl Table {
     /// Returns the index whose columns identify a row for a subscriber, if there is one.
     pub fn identity_index(&self) -> Option<&Index> {
         match self.annotations.replica_identity {
-            ReplicaIdentity::Default => Some(self.primary_index()).filter(|_| self.has_primary_key()),
+            ReplicaIdentity::Default => self.has_primary_key().then_some(self.primary_index()),
             ReplicaIdentity::Index => self.visible_indexes().find(|index| index.annotations.is_replica_identity),
             ReplicaIdentity::Full | ReplicaIdentity::Nothing => None,
         }

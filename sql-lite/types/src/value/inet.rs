@@ -19,7 +19,7 @@ const BINARY_V4: u8 = 2;
 const BINARY_V6: u8 = 3;
 
 /// The bytes of an address or of its start, most significant first.
-type Octets = SmallVec<[u8; 16]>;
+type Octets = SmallVec<u8, 16>;
 
 /// An IPv4 or IPv6 address with the length of its network prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -38,7 +38,7 @@ impl Inet {
     }
 
     pub fn octets(self) -> Octets {
-        Octets::from_slice(&self.bits().to_be_bytes()[usize::from(16 - self.width() / 8)..])
+        Octets::from(&self.bits().to_be_bytes()[usize::from(16 - self.width() / 8)..])
     }
 
     /// Returns the number of bits of the address: 32 or 128.
@@ -211,7 +211,7 @@ fn parse_v4_network(address: &str, prefix: Option<&str>) -> Option<Inet> {
     let octets = match address.strip_prefix("0x").or_else(|| address.strip_prefix("0X")) {
         Some(digits) if (1..=8).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
             let bits = u32::from_str_radix(digits, 16).ok()? << (32 - 4 * digits.len());
-            Octets::from_slice(&bits.to_be_bytes()[..digits.len().div_ceil(2)])
+            Octets::from(&bits.to_be_bytes()[..digits.len().div_ceil(2)])
         }
         _ => dotted(address, decimal)?,
     };

@@ -43,7 +43,7 @@ async function main() {
   const pending = await second.driver.createSchemaBuilder().log();
   assert.deepStrictEqual(pending.upQueries, []);
   await second.manager.update("purchase", { state: "new" }, { state: "packed", details: { box: 3 } });
-  const options = { where: { name: ILike("émile") }, relations: ["purchases"], order: { purchases: { state: "DESC" } } };
+  const options = { where: { name: ILike("émile") }, relations: { purchases: true }, order: { purchases: { state: "DESC" } } };
   const [found] = await second.manager.find("customer", options);
   console.log(found.name, found.lastAddress, found.purchases.map((row) => `${row.state} ${row.amount}`).join(", "));
   await second.dropDatabase();

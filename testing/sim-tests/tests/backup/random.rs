@@ -6,7 +6,7 @@ use flotilla_backup::{Manifest, RestoreTarget};
 use flotilla_kv::{KvError, Router, TxnOptions};
 use flotilla_system::jobs::{Control, JobId, JobState};
 use flotilla_types::{Timestamp, Wait};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::harness::{BackupCluster, Content, DATA, HOUR, OTHER_GATEWAY, SECOND, assert_contains, bytes, copy_to, key};

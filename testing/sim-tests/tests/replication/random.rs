@@ -9,7 +9,7 @@ use flotilla_sim::{Hang, Recorder};
 use flotilla_sql_lite::ConnectOptions;
 use flotilla_types::{Key, KeySpan, keys};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::consumer::Consumer;

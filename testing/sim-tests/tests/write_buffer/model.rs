@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotilla_kv::{GetManyRequest, KeyWrite, KvError, Router, Savepoint, ScanRequest, Txn, TxnConfig, TxnOptions};
 use flotilla_types::{Isolation, Key, KeySpan, Row, Strength, Wait};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{key, run, two_ranges};

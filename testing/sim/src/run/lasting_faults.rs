@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use flotilla_types::{Key, StoreId, nanoseconds};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::final_checks::recovery::within;

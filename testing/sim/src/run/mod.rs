@@ -18,7 +18,7 @@ use std::time::Duration;
 use flotilla_check::{Operation, Outcome};
 use flotilla_types::{Isolation, Key, SafetyRule, StoreId, nanoseconds};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 
 use self::final_checks::{coordination, etcd, placement, recovery, sql};
 use crate::admin::Administrator;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use flotilla_types::{ConfTarget, Key, Keyspace, SplitExpiry, keys};
 use futures::{FutureExt as _, TryFutureExt as _};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::Run;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_types::{Key, KeySpan};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::{Plan, Run};

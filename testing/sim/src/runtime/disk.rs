@@ -16,7 +16,7 @@ use flotilla_storage::log::memory::MemoryLog;
 use flotilla_storage::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore};
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_types::{RangeId, StoreId};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 /// The component to notify when a log write is durable.

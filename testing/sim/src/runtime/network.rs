@@ -9,7 +9,7 @@ use flotilla_kv::SendError;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_types::{RangeReply, RangeRequest, StoreId};
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 /// Identifies an RPC whose response a gateway awaits.

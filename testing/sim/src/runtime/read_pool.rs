@@ -11,7 +11,7 @@ use flotilla_range::event::{FinishedRead, ReadClass, ReadTask};
 use flotilla_storage::engine::Reader;
 use flotilla_storage::engine::nonblocking::NonBlocking;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// The probabilities with which one read of a healthy disk misses the cache. Each start of a store chooses one.

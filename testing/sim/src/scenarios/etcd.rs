@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_etcd::{EtcdConfig, KeyspaceName};
 use flotilla_types::StoreId;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{TIMEOUT, millis};
 use crate::cluster::Cluster;

@@ -12,7 +12,7 @@ use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::engine::Engine;
 use flotilla_types::{Admin, Key, RangeId, SafetyRule, StoreId, Wait, Write, keys};
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{TIMEOUT, key, millis};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{GetManyRequest, KvError, Projection, ScanRequest};
 use flotilla_types::{Key, KeySpan, Row, Wait};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::workload::transactions::{Session, key};
 
@@ -19,7 +19,7 @@ const COLUMN_BYTES: usize = 8;
 
 /// Returns the bytes of one column of a row.
 pub(crate) fn column(row: &[u8], position: u8) -> Option<&[u8]> {
-    row.chunks_exact(COLUMN_BYTES).nth(position.into())
+    row.as_chunks::<COLUMN_BYTES>().0.get(usize::from(position)).map(|column| column.as_slice())
 }
 
 fn projection(position: u8) -> Option<Projection> {

@@ -16,7 +16,7 @@ use flotilla_check::counter::{self, Operation, Seen};
 use flotilla_check::set::{self, Addition, Reading};
 use flotilla_kv::KvError;
 use flotilla_types::{ConditionalOp, Isolation, Key, KeySpan, Wait, nanoseconds};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::workload::transactions::{Record, Session, TXN_CLIENTS, TxnStatus, key};
 

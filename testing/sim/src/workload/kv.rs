@@ -13,7 +13,7 @@ use flotilla_check::Seen;
 use flotilla_kv::{KvError, ProtectRequest, Router, ScanRequest};
 use flotilla_types::{BatchOp, Key, KeySpan, RequestId, Row, Timestamp, Write, WriteResult, keys};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use crate::checks::history::Observation;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnResult};
 use flotilla_types::{Compare, ConditionalOp, ConditionalTxn, Isolation, Key, RequestId, Row};
 use futures::future::join;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::workload::grow_only::{self, COUNTERS, counter, number};

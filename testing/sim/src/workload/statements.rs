@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use flotilla_kv::{KeyWrite, KvError};
 use flotilla_types::{Key, Strength, Wait};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use crate::workload::transactions::{Session, key};

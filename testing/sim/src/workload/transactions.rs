@@ -26,7 +26,7 @@ use flotilla_types::{
     nanoseconds,
 };
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::workload::columns::column;
@@ -446,7 +446,7 @@ impl Session {
 }
 
 fn elements(list: &[u8]) -> Vec<u64> {
-    list.chunks_exact(8).map(|chunk| u64::from_be_bytes(chunk.try_into().unwrap_or_default())).collect()
+    list.as_chunks::<8>().0.iter().copied().map(u64::from_be_bytes).collect()
 }
 
 fn balance(value: Option<&Bytes>) -> i64 {

@@ -9,7 +9,7 @@ use flotilla_placement::{Notice, NoticeKind, Reason};
 use flotilla_system::nodes::Remaining;
 use flotilla_types::{RangeId, StoreId, StoreReport, Term};
 use futures::future::select;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{SimEvent, World};
 use crate::runtime::control::{Call, Message, Responder, Response};

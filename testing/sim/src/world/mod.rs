@@ -41,7 +41,7 @@ use flotilla_types::{
 };
 use futures::channel::oneshot;
 use parking_lot::Mutex;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use self::crash_trigger::CrashTrigger;

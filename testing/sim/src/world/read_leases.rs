@@ -10,7 +10,7 @@ use flotilla_types::{
     BulkOp, Change, Command, Key, Keyspace, Origin, RangeError, RangeId, RangeReply, RangeRequest, Read, ReadAt,
     StoreId, Timestamp, keys,
 };
-use rand::Rng;
+use rand::RngExt;
 
 use super::{SimEvent, World};
 use crate::checks::holder_reads::ArrivedRead;

@@ -87,7 +87,7 @@ struct View {
     /// See [`TxnCatalog::note_load`].
     loads: BTreeMap<Oid, Timestamp>,
     /// The tables that the transaction has written, each with the number of rows since it last analyzed the table.
-    changed_rows: SmallVec<[(Oid, u64); 8]>,
+    changed_rows: SmallVec<(Oid, u64), 8>,
     /// The statistics that are stored if the transaction commits.
     statistics: Statistics,
 }

@@ -39,7 +39,7 @@ struct Field<'a> {
     is_null: bool,
 }
 
-type Fields<'a> = SmallVec<[Field<'a>; 16]>;
+type Fields<'a> = SmallVec<Field<'a>, 16>;
 
 pub struct CopyDecoder {
     options: CopyOptions,
@@ -119,7 +119,7 @@ impl CopyDecoder {
         let CopyOptions { quote, escape, .. } = self.options;
         let search = &mut self.search;
         let mut is_terminated = false;
-        let special = if is_csv { [b'\n', b'\r', quote, escape] } else { [b'\n', b'\r', b'\\', b'\\'] };
+        let special = if is_csv { [b'\n', b'\r', quote, escape] } else { *b"\n\r\\\\" };
         loop {
             if !search.after_escape && !search.after_return {
                 search.length += length_before(&self.buffer[start + search.length..], special);

@@ -64,7 +64,7 @@ async fn extend(id: CteId, demand: Demand, runtime: &mut Runtime<'_>) -> Result<
         runtime.ctes.get(id)?.body = None;
         return Ok(false);
     }
-    let row: SmallVec<[Datum; 8]> = runtime.values(&body.columns).collect();
+    let row: SmallVec<Datum, 8> = runtime.values(&body.columns).collect();
     let table = runtime.ctes.get(id)?;
     table.source = Some(source);
     table.rows.push(row)?;

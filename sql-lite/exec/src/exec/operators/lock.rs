@@ -190,7 +190,7 @@ impl<'p> Target<'p> {
     /// Returns the key and the lock of the table row in the slots, or `None` if an outer join has found none.
     async fn request(&self, runtime: &mut Runtime<'p>) -> Result<Option<(Key, Strength)>> {
         let LockTarget { table, key, strength, changes_key, .. } = self.lock;
-        let mut values: SmallVec<[Datum; 2]> = runtime.values(key).collect();
+        let mut values: SmallVec<Datum, 2> = runtime.values(key).collect();
         let region = if table.homing.is_some() { values.pop() } else { None };
         let Some(mut key) = IndexCodec::new(table, table.primary_index()).unique_key(&values)? else { return Ok(None) };
         if let Some(region) = region {

@@ -183,7 +183,7 @@ pub(super) fn span_bytes(span: &KeySpan) -> usize {
 /// A [`KeyRange`] whose expressions have been evaluated.
 struct RangeValues {
     /// The values of the first keys in the current combination.
-    prefix: SmallVec<[Datum; 3]>,
+    prefix: SmallVec<Datum, 3>,
     /// The positions in `prefix` of the keys that have a list of alternatives, each with that list.
     lists: Vec<(usize, Vec<Datum>)>,
     /// The size of the cross product of `lists`.

@@ -327,7 +327,7 @@ impl Conflicts {
         let Some(strength) = lock else { return Ok(Read::Found(found)) };
 
         // A row that the statement has changed is locked already, and its stored form does not matter.
-        let (mut positions, mut row_keys) = (SmallVec::<[usize; 2]>::new(), Vec::new());
+        let (mut positions, mut row_keys) = (SmallVec::<usize, 2>::new(), Vec::new());
         for (at, holder) in found.iter().enumerate() {
             if let Some((row_key, _)) = holder
                 && self.pending(row_key).await?.is_none()

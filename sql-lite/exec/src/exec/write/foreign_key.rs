@@ -29,7 +29,7 @@ pub(super) struct KeyChanges {
     pub(super) checks: Events,
     /// The events that need an action, and have not been taken for it yet.
     pub(super) actions: Events,
-    tables: SmallVec<[TableKeys; 1]>,
+    tables: SmallVec<TableKeys, 1>,
 }
 
 /// The foreign keys of a table that has been changed, without the disabled ones.

@@ -124,7 +124,7 @@ fn reserve_entry(table: &Table, position: usize, row: &[Datum], env: &Environmen
 }
 
 /// The values of the keys of one entry. Most indexes have few.
-type KeyValues = SmallVec<[Datum; 4]>;
+type KeyValues = SmallVec<Datum, 4>;
 
 /// Encodes one index entry at a time, without allocating for each.
 #[derive(Default)]

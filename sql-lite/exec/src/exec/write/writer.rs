@@ -39,7 +39,7 @@ pub(super) struct Writer {
     /// The size of a full batch. It starts small, so that a small statement never computes it from the free memory.
     bytes_max: usize,
     /// The tables that have been changed.
-    tables: SmallVec<[Arc<Table>; 1]>,
+    tables: SmallVec<Arc<Table>, 1>,
     /// Set by the first full batch.
     stream: Option<Box<Stream>>,
 }
@@ -287,10 +287,10 @@ type ToWrite<'a> = &'a (dyn Fn(&[u8], &[u8], &mut [ByteBlocks; 2]) -> Option<Key
 
 /// Adds a record for `write`. Its value is empty for a deletion, and otherwise ends with `must_be_absent`.
 fn add_write(records: &mut Sorter, write: &KeyWrite) -> Result<()> {
-    let mut record = SmallVec::<[u8; 64]>::new();
+    let mut record = SmallVec::<u8, 64>::new();
     if let Some(value) = &write.value {
         record.reserve_exact(value.len() + 1);
-        record.extend_from_slice(value);
+        record.extend_from_slice_copy(value);
         record.push(u8::from(write.must_be_absent));
     }
     records.push(write.key.as_bytes(), &record)

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use blowfish::Blowfish;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::value::Datum;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 
 use crate::context::Environment;
 use crate::functions::aggregate::content;

@@ -2,7 +2,7 @@
 
 use flotilla_sql_types::error::Result;
 use flotilla_sql_types::value::Datum;
-use rand::Rng;
+use rand::RngExt;
 use uuid::{Builder, Uuid};
 
 use crate::functions::declared::{TEXT, UUID};

@@ -74,7 +74,7 @@ fn element(args: Args<'_>) -> Result<Option<View<'_>>> {
     Ok(match (view, view.kind()) {
         (View::Text(_), _) | (_, Kind::Array | Kind::Object) => view.element(index),
         // PostgreSQL treats a `jsonb` scalar as an array of one element here.
-        _ => Some(view).filter(|_| matches!(index, 0 | -1)),
+        _ => matches!(index, 0 | -1).then_some(view),
     })
 }
 

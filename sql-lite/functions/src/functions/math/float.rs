@@ -7,7 +7,7 @@ use std::f64::consts::LN_2;
 use flotilla_sql_types::error::{Result, SqlError, error};
 use flotilla_sql_types::value::float::check_range;
 use flotilla_sql_types::value::{BaseType, Datum};
-use rand::RngCore;
+use rand::Rng;
 
 use crate::functions::Args;
 
@@ -114,7 +114,7 @@ const RANDOM_BITS: u32 = 52;
 
 /// Returns a uniformly distributed number from 0 up to but excluding 1.
 pub(super) fn random(args: Args<'_>) -> Result<Datum> {
-    let seeded = args.env.session()?.seeded_rng().lock().as_mut().map(RngCore::next_u64);
+    let seeded = args.env.session()?.seeded_rng().lock().as_mut().map(Rng::next_u64);
     let bits = seeded.unwrap_or_else(|| args.env.rng.lock().next_u64()) >> (u64::BITS - RANDOM_BITS);
     Ok((bits as f64 / (1_u64 << RANDOM_BITS) as f64).into())
 }

@@ -19,8 +19,8 @@ fn hash(bytes: &[u8], seed: i64) -> i64 {
         add(&mut state, [(seed >> 32) as u32, seed as u32, 0]);
         mix(&mut state);
     }
-    let blocks = bytes.chunks_exact(12);
-    let [a, b, c] = words(blocks.remainder());
+    let (blocks, rest) = bytes.as_chunks::<12>();
+    let [a, b, c] = words(rest);
     for block in blocks {
         add(&mut state, words(block));
         mix(&mut state);

@@ -80,10 +80,7 @@ pub(crate) fn preserves_equality(expr: &Expr) -> bool {
                 Node::Expr(Expr { kind: ExprKind::Var(var), ty }) => ty.has_several_forms() && outer.contains(var),
                 _ => false,
             };
-            if plan.descendants().any(sees_form) {
-                return false;
-            }
-            true
+            !plan.descendants().any(sees_form)
         }
         ExprKind::Cast { input, .. } => is_noop_cast(input.ty, expr.ty),
         ExprKind::Call(call) => matches!(call.function.name, "+" | "-" | "*") && expr.ty.base == BaseType::Numeric,

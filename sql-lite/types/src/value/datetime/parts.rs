@@ -195,7 +195,7 @@ impl<'a> Parts<'a> {
 
     /// Reads a whole date whose parts have separators.
     fn read_date(&mut self, mut text: &str) -> Parsed<()> {
-        let mut runs = SmallVec::<[&str; 3]>::new();
+        let mut runs = SmallVec::<&str, 3>::new();
         while !text.is_empty() {
             take(&mut text, |byte| !byte.is_ascii_alphanumeric());
             let is_number = text.bytes().next().ok_or(Invalid::Syntax)?.is_ascii_digit();

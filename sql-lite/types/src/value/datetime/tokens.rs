@@ -80,7 +80,7 @@ impl Keyword {
 }
 
 /// Splits a text in lower case. Spaces and other punctuation only separate the tokens.
-pub(super) fn tokenize(mut text: &str) -> Parsed<SmallVec<[Token<'_>; 6]>> {
+pub(super) fn tokenize(mut text: &str) -> Parsed<SmallVec<Token<'_>, 6>> {
     let is_space = |byte: u8| matches!(byte, b' ' | b'\t'..=b'\r');
     let mut tokens = SmallVec::new();
     loop {
@@ -186,7 +186,7 @@ pub(super) struct Clock {
 impl Clock {
     /// Parses `h:m:s` or `h:m`. Two parts are `m:s` if they have a fraction or `prefers_seconds` is set.
     pub(super) fn parse(text: &str, prefers_seconds: bool) -> Parsed<Self> {
-        let (hours, minutes, seconds) = match text.split(':').collect::<SmallVec<[_; 3]>>()[..] {
+        let (hours, minutes, seconds) = match text.split(':').collect::<SmallVec<_, 3>>()[..] {
             [minutes, seconds] if prefers_seconds || seconds.contains('.') => ("", minutes, seconds),
             [hours, minutes] => (hours, minutes, ""),
             [hours, minutes, seconds] => (hours, minutes, seconds),

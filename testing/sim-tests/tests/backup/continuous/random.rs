@@ -13,7 +13,7 @@ use flotilla_system::jobs::{Control, JobId, JobState};
 use flotilla_types::{SafetyRule, Timestamp};
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::failure_of;

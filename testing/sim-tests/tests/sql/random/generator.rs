@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_sql_lite::{Signature, SignatureKind, signatures};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 /// The types of the columns. The tables `t` and `u` have the key `k`, and a column `c_<type>` of each of these.

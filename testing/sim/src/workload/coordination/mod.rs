@@ -19,7 +19,7 @@ use flotilla_kv::{KvError, Router, WatchConfig, WatchCursor};
 use flotilla_types::{Key, KeySpan, StoreId, Timestamp, keys};
 use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::slot::Slot;

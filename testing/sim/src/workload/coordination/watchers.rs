@@ -186,7 +186,7 @@ pub(super) fn check_memory(world: &mut World) {
 pub(super) async fn write_slowly(client: &Client) -> Result<(), KvError> {
     client.pause(0..8000).await;
     let mut txn = client.router.begin(TxnOptions { unbuffered: true, ..TxnOptions::default() })?;
-    let (keys, value) = ([b'b', b'l'].map(|kind| transactions::key(kind, 9)), Bytes::from_static(b"slow"));
+    let (keys, value) = (b"bl".map(|kind| transactions::key(kind, 9)), Bytes::from_static(b"slow"));
     for key in &keys {
         txn.write(key.clone(), Some(value.clone()), Wait::Block, client.deadline()).await?;
         client.pause(500..4000).await;

@@ -18,7 +18,7 @@ use flotilla_kv::Router;
 use flotilla_types::{Key, StoreId};
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::slot::Slot;

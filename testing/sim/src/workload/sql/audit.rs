@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_kv::ScanRequest;
 use flotilla_sql_lite::{SqlError, data_span};
 use flotilla_types::{Key, KeySpan, keys};
-use rand::Rng;
+use rand::RngExt;
 
 use super::client::Client;
 use super::loads;

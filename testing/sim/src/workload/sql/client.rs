@@ -9,7 +9,7 @@ use flotilla_sql_lite::{ConnectOptions, Session, SqlError, SqlState, Transaction
 use flotilla_types::{Key, KeySpan, StoreId};
 use parking_lot::{Mutex, MutexGuard};
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::Shared;

@@ -18,7 +18,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_sql_lite::{SqlError, SqlState};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 

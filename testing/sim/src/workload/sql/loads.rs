@@ -4,7 +4,7 @@
 //! In each snapshot, the two tables must therefore agree, however the loads have ended.
 
 use flotilla_sql_lite::{SqlError, SqlState};
-use rand::Rng;
+use rand::RngExt;
 
 use super::audit::check_indexes;
 use super::client::{Client, Form, Step};

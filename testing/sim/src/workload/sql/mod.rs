@@ -29,7 +29,7 @@ use std::time::Duration;
 use flotilla_system::jobs::JobId;
 use flotilla_types::StoreId;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_sql_lite::{SqlError, SqlState};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
 
@@ -140,7 +140,7 @@ impl Template {
 }
 
 pub(super) fn draw_templates(random: &mut ChaCha8Rng) -> Vec<&'static Template> {
-    TEMPLATES.choose_multiple(random, TEMPLATES_PER_RUN).collect()
+    TEMPLATES.sample(random, TEMPLATES_PER_RUN).collect()
 }
 
 /// Creates and fills the tables in one transaction, unless an earlier attempt has done so.

@@ -1,7 +1,7 @@
 //! The transactions of the writers: transfers, changes to parents and children, `nextval`, and reads of the total.
 
 use flotilla_sql_lite::{SqlError, SqlState};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 

@@ -38,7 +38,7 @@ const SPAN_ROWS_MIN: usize = 16;
 /// The result of a left row's search in the index.
 struct Located {
     /// The positions of its first entries in `LookupJoin::found`.
-    entries: SmallVec<[Range<usize>; 1]>,
+    entries: SmallVec<Range<usize>, 1>,
     /// The spans of its other entries.
     spans: VecDeque<KeySpan>,
 }
@@ -175,7 +175,7 @@ impl<'p> LookupJoin<'p> {
             self.found.extend(results.by_ref().take(count).flatten());
             spans.drain(..count);
             let positions = first..self.found.len();
-            self.located.push_back(Located { entries: SmallVec::from_buf([positions]), spans });
+            self.located.push_back(Located { entries: SmallVec::from([positions]), spans });
         }
         self.found_memory.grow(self.found.iter().map(entry_bytes).sum())
     }

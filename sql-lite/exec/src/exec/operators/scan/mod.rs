@@ -399,7 +399,7 @@ impl<'p> IndexScan<'p> {
         let points = spans.iter().take(batch_size).take_while(|span| span.is_point()).count();
         let is_lookup = lock.is_some() || skips || matches!(self.order, RegionOrder::Lookups);
         if points > 0 && (is_lookup || wanted.is_some() || points == spans.len()) {
-            let keys: SmallVec<[Key; 1]> = spans.iter().take(points).map(|span| span.start.clone()).collect();
+            let keys: SmallVec<Key, 1> = spans.iter().take(points).map(|span| span.start.clone()).collect();
             let count = if self.scan.is_local_first() {
                 let entries = Box::pin(self.search_regions(&keys, runtime)).await?;
                 let count = entries.len();

@@ -41,7 +41,7 @@ enum Label {
 }
 
 /// The transitions of one state. Each is the position of its label in [`Nfa::labels`], and the state at its other end.
-type Transitions = SmallVec<[(u32, StateId); 2]>;
+type Transitions = SmallVec<(u32, StateId), 2>;
 
 #[derive(Default)]
 pub(super) struct Nfa {
@@ -220,7 +220,7 @@ impl<'a, 'e> Simulation<'a, 'e> {
         let mut position = if is_forward { span.start } else { span.end };
         let mut characters = self.text[span].chars();
         // The threads are ordered by their origins, so that the earliest one takes a state that several reach.
-        let (mut threads, mut next) = (SmallVec::<[Thread; 8]>::new(), SmallVec::new());
+        let (mut threads, mut next) = (SmallVec::<Thread, 8>::new(), SmallVec::new());
         threads.push((first, position));
         let mut adds_threads = is_search;
         while !threads.is_empty() {
@@ -249,12 +249,12 @@ impl<'a, 'e> Simulation<'a, 'e> {
         goal: StateId,
         direction: Direction,
         (position, c): (usize, Option<char>),
-        next: &mut SmallVec<[Thread; 8]>,
+        next: &mut SmallVec<Thread, 8>,
     ) -> Result<Option<usize>> {
         // Each round takes a step, so the limit on steps keeps the counter from overflowing.
         self.visits.rounds += 1;
         let (nfa, round) = (self.nfa, self.visits.rounds);
-        let (mut pending, mut reached) = (SmallVec::<[StateId; 16]>::new(), None);
+        let (mut pending, mut reached) = (SmallVec::<StateId, 16>::new(), None);
         for &(state, origin) in threads {
             pending.push(state);
             while let Some(state) = pending.pop() {
