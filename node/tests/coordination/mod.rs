@@ -54,7 +54,7 @@ use flotilla_types::{RequestId, milliseconds};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::test_node::{TestNode, eventually, reason, soon, start_initialized, text};
+use crate::test_node::{TestNode, eventually, final_reason, soon, start_initialized, text};
 
 /// A `wait_ms` that a test never waits out.
 const LONG: u64 = 60_000;
@@ -106,19 +106,6 @@ fn task(payload: &str) -> v1::NewTask {
 
 async fn next<T>(stream: &mut Streaming<T>) -> T {
     soon("a message", stream.message()).await.unwrap().unwrap()
-}
-
-/// Skips the messages of a stream, and returns the reason of the error that ends it.
-async fn final_reason<T>(mut stream: Streaming<T>) -> Reason {
-    let ended = async {
-        loop {
-            match stream.message().await {
-                Ok(message) => assert!(message.is_some(), "the stream ended without an error"),
-                Err(status) => return reason(&status),
-            }
-        }
-    };
-    soon("the end of a stream", ended).await
 }
 
 /// Sends `steps` and a commit that acknowledges any number of failures. Returns all responses.

@@ -9,14 +9,15 @@ use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::{self, stream_operation::Operation, txn_request::Step};
 use futures::{StreamExt as _, stream};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use tonic::Streaming;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
 use crate::test_node::slow_link::SlowLink;
-use crate::test_node::{TestNode, eventually, get, put, reason, single_node_client, start_initialized, text};
+use crate::test_node::{
+    TestNode, eventually, final_reason, get, put, reason, single_node_client, start_initialized, text,
+};
 
 const MIB: usize = 1 << 20;
 const LIMIT: usize = 8 * MIB;
@@ -75,15 +76,6 @@ impl Fixture {
 
 fn scan() -> v1::ScanRequest {
     v1::ScanRequest { start: text("row/"), ..Default::default() }
-}
-
-async fn final_reason<T>(mut responses: Streaming<T>) -> Reason {
-    loop {
-        match responses.message().await {
-            Ok(message) => assert!(message.is_some(), "the stream was not ended"),
-            Err(status) => return reason(&status),
-        }
-    }
 }
 
 /// Sends `data` as the start of a request to a `Kv` method, and returns when the response's headers have arrived.

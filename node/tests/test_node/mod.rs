@@ -37,8 +37,8 @@ use futures::future::{BoxFuture, LocalBoxFuture};
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
 pub use self::multi_node::Cluster;
@@ -211,6 +211,24 @@ pub fn get(key: &str) -> v1::GetRequest {
 
 pub fn put(key: &str, value: &str) -> v1::PutRequest {
     v1::PutRequest { key: text(key), value: text(value), request_id: None, ..Default::default() }
+}
+
+/// Skips the messages of a stream, and returns the reason of the error that ends it.
+pub async fn final_reason<T>(mut stream: Streaming<T>) -> Reason {
+    let ended = async {
+        loop {
+            match stream.message().await {
+                Ok(message) => assert!(message.is_some(), "the stream ended without an error"),
+                // tonic reports an incomplete last message instead of the status in the trailers.
+                Err(status) if status.code() == Code::Internal => {
+                    let trailers = stream.trailers().await.unwrap().unwrap_or_else(|| panic!("{status:?}"));
+                    return reason(&Status::from_header_map(&trailers.into_headers()).unwrap());
+                }
+                Err(status) => return reason(&status),
+            }
+        }
+    };
+    soon("the end of a stream", ended).await
 }
 
 pub fn reason(status: &Status) -> Reason {
