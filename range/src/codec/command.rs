@@ -246,7 +246,7 @@ impl Command {
             WRITE => Self::Write(decode_versions(bytes, &mut record)?),
             EDIT => {
                 let count = record.u32()?;
-                let mut edits = Vec::with_capacity(RESERVED_MAX.min(count as usize));
+                let mut edits = Vec::with_capacity(capacity(count, bytes));
                 for _ in 0..count {
                     edits.push(Edit::read(bytes, &mut record)?);
                 }
@@ -285,6 +285,11 @@ impl Command {
     }
 }
 
+/// Returns the number of elements to reserve for a list in `command`. Its `count` is not trusted.
+fn capacity(count: u32, command: &[u8]) -> usize {
+    (count as usize).min(command.len()).min(RESERVED_MAX)
+}
+
 fn decode_dedup_gc(record: &mut RecordReader<'_>) -> Result<Command, RecordError> {
     let floor_ms = record.u64()?;
     let mut records = Vec::new();
@@ -300,7 +305,7 @@ fn decode_dedup_gc(record: &mut RecordReader<'_>) -> Result<Command, RecordError
 fn decode_versions(bytes: &Bytes, record: &mut RecordReader<'_>) -> Result<Versions, RecordError> {
     let timestamp = record.timestamp()?;
     let count = record.u32()?;
-    let mut changes = Vec::with_capacity(RESERVED_MAX.min(count as usize));
+    let mut changes = Vec::with_capacity(capacity(count, bytes));
     for _ in 0..count {
         let Some(key) = record.compact()? else { return record.reject("a version has no key") };
         changes.push((Key::new(bytes.slice_ref(key)), record.compact()?.map(|value| bytes.slice_ref(value))));
