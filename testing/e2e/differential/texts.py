@@ -171,7 +171,9 @@ def json(rng, depth=0):
     values = ["".join(json(rng, depth + 1)) for _ in range(rng.randint(0, 3))]
     if roll < 0.6:
         return ["[", f",{gap}".join(values), "]"]
-    return ["{", f",{gap}".join(f'"{rng.choice(["a", "a", "b", "ab", "0", ""])}":{gap}{it}' for it in values), "}"]
+    # The last key has a special meaning for serde_json, if that is built with certain features.
+    keys = ["a", "a", "b", "ab", "0", "", "$serde_json::private::RawValue"]
+    return ["{", f",{gap}".join(f'"{rng.choice(keys)}":{gap}{it}' for it in values), "}"]
 
 
 def address(rng):

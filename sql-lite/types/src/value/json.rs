@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use std::fmt::{self, Write};
 
 use serde::Deserialize;
-use serde_json::value::RawValue;
+use serde::de::IgnoredAny;
 
 use super::datum::all_pairs;
 use super::{DefaultFormat, FormatContext, Numeric, check_row_size, check_value_size, reserve_items, truncate};
@@ -71,7 +71,7 @@ impl Json {
 
     /// Checks the input of `json`.
     pub(crate) fn validate(text: &str) -> Result<()> {
-        deserialize::<&RawValue>(text).map(drop)
+        deserialize::<IgnoredAny>(text).map(drop)
     }
 
     /// Fails if a value that was built from others is nested more deeply than [`Self::DEPTH_MAX`].
