@@ -52,8 +52,7 @@ fn field<'a>(sample: &'a mut LoadSample, series: &str) -> Option<&'a mut f64> {
     }
 }
 
-/// Returns the value of the label `name` in a list such as `a="1",b="2"}`. The crate prometheus-parse cannot do this,
-/// because it splits values at the commas and equals signs of a locality.
+/// Returns the value of the label `name` in a list such as `a="1",b="2"}`. A locality has commas in its value.
 fn label(mut labels: &str, name: &str) -> Option<String> {
     loop {
         let (found, rest) = labels.split_once("=\"")?;
