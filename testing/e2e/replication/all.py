@@ -11,8 +11,8 @@ import sites
 from cluster import run_script
 from sql_cluster import say
 
-PARTS = [moving.round_trip, moving.interference, moving.late_surprises, moving.abort, moving.gitea]
-PARTS += [publishing.subscriber, publishing.recvlogical, publishing.debezium]
+PARTS = [moving.round_trip, moving.interference, moving.late_changes, moving.late_surprises, moving.abort]
+PARTS += [moving.gitea, publishing.subscriber, publishing.recvlogical, publishing.debezium]
 
 
 def run(arguments, stores):

@@ -236,8 +236,12 @@ def interference(sites, _):
             truncation = in_background(source.query, "TRUNCATE small")
             sites.cluster.wait("TRUNCATE to wait", lambda: source.value("SELECT bool_or(NOT granted) FROM pg_locks"))
             follower = in_background(sites.workspace.attempt, *migrate())
+            aborting = in_background(sites.workspace.attempt, *migrate("abort"))
+            waiting = "SELECT count(*) = 2 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+            sites.cluster.wait("both commands to wait", lambda: source.value(waiting))
         require(program.process.returncode == 0 and truncation.exception(), program.tail())
         require("the migration is finished" in follower.result()[1], follower.result()[1])
+        require("nothing was removed" in aborting.result()[1], aborting.result()[1])
         number = target.value("INSERT INTO big (v) VALUES ('new') RETURNING id")
     require(stale.process.returncode != 0, stale.tail())
     require(target.value("SELECT nextval('big_id_seq')") > number, "a stale process has reset a sequence")
@@ -258,32 +262,6 @@ def interference(sites, _):
     sites.workspace.run(*migrate("finish"))
     expect_failure(sites, migrate(), "has been migrated already")
 
-    tables = "CREATE TABLE first AS SELECT 1; CREATE TABLE second AS SELECT 2"
-    late_changes = [
-        (tables, False, ["TABLE public.first (\n", "TABLE public.second"]),
-        (tables, True, ["TABLE public.first", "TABLE public.second"]),
-        ("ALTER TABLE small ALTER v TYPE int USING v * 100; SELECT lo_create(7)", False, ["small.v", "large objects"]),
-        ("DROP TABLE small; CREATE TABLE small (id int PRIMARY KEY, v int)", False, ["small.id was replaced"]),
-    ]
-    for number, (change, is_killed, texts) in enumerate(late_changes):
-        source, _, migrate = small_migration(sites, f"late_{number}")
-        with source.connect() as session:
-            # This delays the step that makes PostgreSQL read-only.
-            session.execute("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
-            with sites.workspace.server(*migrate("finish")) as program:
-                await_text(sites, program, "writes were stopped")
-                if is_killed:
-                    program.process.kill()
-                session.execute(f"{change}; COMMIT")
-                program.process.wait(300)
-        if is_killed:
-            for words in ([], ["back"], ["abort"]):
-                expect_failure(sites, migrate(*words), "run `flotilla migrate finish` again")
-            with sites.workspace.server(*migrate("finish")) as program:
-                program.process.wait(300)
-        is_reported = all(text in program.output() for text in texts)
-        require(program.process.returncode and is_reported, f"a change is lost: {program.tail()}")
-
     source, target, migrate = small_migration(sites, "replaced")
     source.query("ALTER TABLE small ALTER v TYPE int USING v * 100")
     expect_failure(sites, migrate("finish", "--skip-checksums"), "small.v was replaced or rewritten")
@@ -291,6 +269,54 @@ def interference(sites, _):
     expect_failure(sites, migrate(), "does not belong to an administrator")
     target.query("ALTER SCHEMA flotilla_migration OWNER TO root")
     sites.workspace.run(*migrate("abort"))
+
+
+def change_during_switch(sites, source, migrate, change, is_killed):
+    """Runs `change` after the switch, and before PostgreSQL is read-only. Returns the process of `finish`."""
+    with source.connect() as session:
+        session.execute("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
+        with sites.workspace.server(*migrate("finish")) as program:
+            await_text(sites, program, "writes were stopped")
+            if is_killed:
+                program.process.kill()
+            session.execute(f"{change}; COMMIT")
+            program.process.wait(300)
+    return program
+
+
+def late_changes(sites, _):
+    """The source changes after the switch, and before it is read-only."""
+    tables = "CREATE TABLE first AS SELECT 1; CREATE TABLE second AS SELECT 2"
+    load = "ALTER TABLE small DISABLE TRIGGER ALL; INSERT INTO small VALUES (2); ALTER TABLE small ENABLE TRIGGER ALL"
+    changes = [
+        (tables, False, ["TABLE public.first (\n", "TABLE public.second"]),
+        (tables, True, ["TABLE public.first", "TABLE public.second"]),
+        ("ALTER TABLE small ALTER v TYPE int USING v * 100; SELECT lo_create(7)", False, ["small.v", "large objects"]),
+        ("DROP TABLE small; CREATE TABLE small (id int PRIMARY KEY, v int)", False, ["small.id was replaced"]),
+        ("ALTER TABLE big ALTER added TYPE int USING added + 1", False, ["big.added may have been rewritten"]),
+        (load, True, ["the table public.small was written"]),
+    ]
+    for number, (change, is_killed, texts) in enumerate(changes):
+        source, _, migrate = small_migration(sites, f"late_{number}")
+        program = change_during_switch(sites, source, migrate, change, is_killed)
+        if is_killed:
+            for words in ([], ["back"], ["abort"]):
+                expect_failure(sites, migrate(*words), "run `flotilla migrate finish` again")
+            # A run that cannot compare the schemas must leave that to the next.
+            expect_failure(sites, ["env", "PATH=/nowhere", *migrate("finish")], "pg_dump", "is incomplete")
+            with sites.workspace.server(*migrate("finish")) as program:
+                program.process.wait(300)
+        is_reported = all(text in program.output() for text in texts)
+        require(program.process.returncode and is_reported, f"a change is lost: {program.tail()}")
+        require("big was written" not in program.output(), f"an applied change is reported: {program.tail()}")
+
+    source, _, migrate = small_migration(sites, "reopened")
+    # PostgreSQL would otherwise complete the request that makes it read-only.
+    end = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name ~ 'migrate'"
+    change_during_switch(sites, source, migrate, f"{end}; DROP SCHEMA flotilla_migration CASCADE", True)
+    expect_failure(sites, migrate("finish"), "was made writable")
+    sites.workspace.run(*migrate("abort"))
+    source.query("INSERT INTO small VALUES (2, 5)")
 
 
 def late_surprises(sites, _):

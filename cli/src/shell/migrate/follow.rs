@@ -45,6 +45,34 @@ impl Migration {
         let rows = self.source.server.run("SELECT pg_logical_emit_message(true, 'flotilla', 'marker')").await?;
         rows.concat().concat().parse().map_err(|error| Failure::new(format!("{error}")))
     }
+
+    /// Describes the writes that the source has committed after the position of `record`, without applying them.
+    pub(super) async fn unapplied_writes(&self, record: &Record) -> Result<Vec<String>> {
+        let Record { name, lsn, .. } = record;
+        let mut source = self.source.server.connect().await?;
+        if !self.claim_slot(record, &mut source).await? {
+            return Ok(vec![format!("any table may have been written: the slot {name} was dropped, advanced or lost")]);
+        }
+        // The last confirmation may not have arrived.
+        source.query(&format!("SELECT pg_replication_slot_advance('{name}', '{lsn}')")).await?;
+        // The first change of each table follows a `Relation` message, which begins with its id.
+        let tables = format!(
+            "SELECT DISTINCT ('x' || encode(substr(data, 2, 4), 'hex'))::bit(32)::bigint::oid::regclass \
+             FROM pg_logical_slot_peek_binary_changes('{name}', NULL, NULL, \
+                 'proto_version', '1', 'publication_names', '{name}') \
+             WHERE get_byte(data, 0) = ascii('R')"
+        );
+        Ok(source.query(&tables).await?.concat().iter().map(|table| format!("the table {table} was written")).collect())
+    }
+
+    /// Ends any other use of the slot, and returns whether it has all changes after the position of `record`.
+    async fn claim_slot(&self, record: &Record, source: &mut Session) -> Result<bool> {
+        let Record { name, lsn, .. } = record;
+        self.end_stream(name).await?;
+        let is_usable = format!("confirmed_flush_lsn <= '{lsn}' AND wal_status <> 'lost'");
+        let query = format!("SELECT {is_usable} FROM pg_replication_slots WHERE slot_name = '{name}'");
+        Ok(source.value(&query).await? == "t")
+    }
 }
 
 /// Shows the lag.
@@ -99,11 +127,7 @@ impl<'a> Follower<'a> {
         // The source has checked the foreign keys, and sends the changes of their actions.
         target.query("SET session_replication_role = replica").await?;
         let (name, lsn) = (&record.name, record.lsn);
-        migration.end_stream(name).await?;
-        let mut source = migration.source.server.connect().await?;
-        let is_usable =
-            format!("SELECT confirmed_flush_lsn <= '{lsn}' AND wal_status <> 'lost' FROM pg_replication_slots");
-        if source.value(&format!("{is_usable} WHERE slot_name = '{name}'")).await? != "t" {
+        if !migration.claim_slot(&record, &mut migration.source.server.connect().await?).await? {
             // Another process may have advanced or dropped it just now.
             record.replace(&record, &mut target).await?;
             return Err(Failure::new(format!(

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::Migration;
-use super::server::{Failure, Result, persist};
+use super::server::{Failure, Result, literal, persist};
 use super::source::{Source, Table, USER_RELATIONS};
 use super::writes::is_about_trigger;
 
@@ -39,6 +39,21 @@ pub(super) async fn columns(source: &Source) -> Result<Vec<Vec<String>>> {
     source.server.run(&query).await
 }
 
+/// A column whose values a conversion may have changed, which only a checksum can tell. See [`columns`].
+pub(super) struct DoubtfulColumn {
+    pub(super) name: String,
+    id: String,
+    version: String,
+    file: String,
+}
+
+impl DoubtfulColumn {
+    /// Returns the id of the column's table.
+    pub(super) fn table(&self) -> Option<u32> {
+        self.id.split('.').next()?.parse().ok()
+    }
+}
+
 /// The schema that the source had when the migration began.
 pub(super) struct Schema {
     statements: BTreeSet<String>,
@@ -47,16 +62,16 @@ pub(super) struct Schema {
 }
 
 impl Schema {
-    /// Fails unless `source` has this schema, now or in the exported `snapshot`. Returns the ids of the tables whose
-    /// values a conversion may have changed, which only a checksum can tell.
-    pub(super) async fn check(&self, source: &Source, snapshot: Option<&str>) -> Result<BTreeSet<u32>> {
+    /// Fails unless `source` has this schema, now or in the exported `snapshot`.
+    pub(super) async fn check(&self, source: &Source, snapshot: Option<&str>) -> Result<Vec<DoubtfulColumn>> {
         let (changes, doubtful) = self.compare(source, snapshot).await?;
         if changes.is_empty() {
             return Ok(doubtful);
         }
         Err(Failure::new(format!(
             "the schema of the source has changed since the migration began\n{}\n\
-             hint: undo the change and run the command again, or start over after `flotilla migrate abort`",
+             hint: start over after `flotilla migrate abort`; unless a column was replaced or rewritten, you can \
+             instead undo the change and run the command again",
             changes.join("\n")
         )))
     }
@@ -66,13 +81,13 @@ impl Schema {
         &self,
         source: &Source,
         snapshot: Option<&str>,
-    ) -> Result<(Vec<String>, BTreeSet<u32>)> {
+    ) -> Result<(Vec<String>, Vec<DoubtfulColumn>)> {
         let conditions = OBSTACLES.map(|(condition, _)| condition).join(", ");
         let holds = source.server.run(&format!("SELECT {conditions}")).await?.concat();
         let obstacles = holds.iter().zip(OBSTACLES).filter(|(holds, _)| *holds == "t");
         let mut changes = Vec::from_iter(obstacles.map(|(_, (_, problem))| problem.to_owned()));
         changes.extend(self.differences(source, snapshot).await?);
-        let mut doubtful = BTreeSet::new();
+        let mut doubtful = Vec::new();
         for now in columns(source).await? {
             let (Some([_, old_id, old_version, old_file, _]), [name, id, version, file, table_version]) =
                 (self.columns.get(&now[0]).map(Vec::as_slice), &now[..])
@@ -84,9 +99,10 @@ impl Schema {
             let may_be_converted = version != old_version && file != old_file;
             if id != old_id || (may_be_converted && version == table_version && !old_version.is_empty()) {
                 changes.push(format!("the column {name} was replaced or rewritten"));
+            } else if may_be_converted {
+                let [name, id, version, file] = [name, id, version, file].map(String::clone);
+                doubtful.push(DoubtfulColumn { name, id, version, file });
             }
-            let table = id.split('.').next().and_then(|table| table.parse::<u32>().ok());
-            doubtful.extend(table.filter(|_| may_be_converted));
         }
         Ok((changes, doubtful))
     }
@@ -132,5 +148,15 @@ impl Migration {
         let columns = self.target.run("TABLE flotilla_migration.columns").await?;
         let columns = columns.into_iter().map(|row| (row[0].clone(), row)).collect();
         Ok(Schema { statements: statements.into_iter().flatten().collect(), columns })
+    }
+
+    /// Records that the checksums of `columns` were equal, so that only a later conversion makes them doubtful again.
+    pub(super) async fn accept_columns(&self, columns: &[DoubtfulColumn]) -> Result<()> {
+        for DoubtfulColumn { id, version, file, .. } in columns {
+            let [id, version, file] = [id, version, file].map(|value| literal(value));
+            let update = format!("UPDATE flotilla_migration.columns SET version = {version}, file = {file}");
+            self.target.change(&format!("{update} WHERE id = {id}")).await?;
+        }
+        Ok(())
     }
 }

@@ -23,7 +23,7 @@ pub(super) enum Phase {
     Switching,
     /// Applications may write to Flotilla.
     Switched,
-    /// The source is read-only by default, and the changes that it had during the switch have been reported.
+    /// `finish` has done all its steps, and has started the way back. Without one, the record is removed instead.
     Finished,
     /// `back` may have made Flotilla read-only.
     Returning,

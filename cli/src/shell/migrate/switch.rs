@@ -99,52 +99,63 @@ impl Migration {
             self.conclude(&mut record, &mut lock, prepared, Phase::Switched, args).await?;
         } else if record.phase == Phase::Returned {
             return Err(Failure::new("the database has moved back to PostgreSQL: run `flotilla migrate back` again"));
+        } else if record.phase == Phase::Switched && !self.source.server.has_triggers(&record.name).await? {
+            return Err(Failure::new("PostgreSQL was made writable after the switch: run `flotilla migrate abort`"));
         }
-        interruptible(async {
-            let is_unchanged = record.phase == Phase::Finished || self.close_source(&mut record, sequences).await?;
-            self.complete_switch(&record.name, args).await?;
-            let advice =
-                "the switch is complete, but repeat PostgreSQL's last changes in Flotilla, and copy their rows";
-            if is_unchanged { Ok(()) } else { Err(Failure::new(advice)) }
-        })
-        .await
+        let complete = async {
+            let is_unchanged = record.phase == Phase::Finished || self.close_source(&record, sequences).await?;
+            self.complete_switch(&mut record, args).await.map(|()| is_unchanged)
+        };
+        match interruptible(complete).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Failure::new("the switch is complete, but Flotilla lacks the changes listed above")),
+            Err(failure @ Failure::TakenOver) => Err(failure),
+            Err(failure) => {
+                if let Err(advice) = record.reject_incomplete_switch() {
+                    report(&format!("{advice}; until then, PostgreSQL may keep its log"));
+                }
+                Err(failure)
+            }
+        }
     }
 
-    /// Makes the source read-only by default, and reports what has changed in it until then, because no lock prevents
-    /// the creation of a table. Returns whether it is known to be unchanged.
-    async fn close_source(&self, record: &mut Record, sequences: Option<Locks>) -> Result<bool> {
-        self.source.server.set_default(true).await?;
+    /// Makes the source read-only by default, reports what has changed in it until then, and drops its slot. No lock
+    /// prevents the creation of a table, and an owner can disable a trigger. Returns whether nothing was reported.
+    async fn close_source(&self, record: &Record, sequences: Option<Locks>) -> Result<bool> {
+        let (source, name) = (&self.source.server, &record.name);
+        source.set_default(true).await?;
         // The locks may have been lost before the sessions were ended, by this process or by an earlier one.
         let was_locked = match sequences {
             Some(mut locks) => locks.hold_during(async { Ok(()) }).await.is_ok(),
             None => false,
         };
         if !was_locked {
-            self.source.server.copy_sequences_to(&self.target, true).await?;
+            source.copy_sequences_to(&self.target, true).await?;
         }
         report("applications can now write to Flotilla; PostgreSQL is read-only");
+        // An earlier process has then reported the changes, and may have started the way back.
+        if source.run(&format!("SELECT FROM pg_publication WHERE pubname = '{name}'")).await?.is_empty() {
+            return Ok(true);
+        }
         let schema = self.original_schema().await?;
-        // A failure must not keep the slot, for which PostgreSQL would retain its log.
-        let changes = match persist(async || schema.compare(&self.source, None).await).await {
-            Ok((changes, _)) => changes,
-            Err(failure) => vec![format!("compare it by hand, because of this error: {failure}")],
-        };
+        let (mut changes, doubtful) = persist(async || schema.compare(&self.source, None).await).await?;
+        changes.extend(doubtful.iter().map(|column| format!("the column {} may have been rewritten", column.name)));
+        changes.extend(persist(async || self.unapplied_writes(record).await).await?);
         if !changes.is_empty() {
-            report("the schema of the source may have changed during the switch");
+            report("PostgreSQL has changed during the switch: repeat these changes in Flotilla, and copy their rows");
             changes.iter().flat_map(|change| change.lines()).for_each(report);
         }
-        record.enter(Phase::Finished, None, &self.target).await?;
-        Ok(changes.is_empty())
+        self.remove_from_source(name).await.map(|()| changes.is_empty())
     }
 
-    /// Removes what the switch no longer needs, and starts the way back if there is one.
-    async fn complete_switch(&self, name: &str, args: SwitchArgs) -> Result<()> {
-        self.remove_from_source(name).await?;
-        if !self.has_subscription(name).await? {
+    /// Starts the way back if there is one, and otherwise removes the record.
+    async fn complete_switch(&self, record: &mut Record, args: SwitchArgs) -> Result<()> {
+        if !self.has_subscription(&record.name).await? {
             return self.target.run(state::DROP).await.map(drop);
         }
-        self.source.server.change(&format!("ALTER SUBSCRIPTION {name} ENABLE")).await?;
-        timeout(args.timeout, self.await_way_back(name, "active")).await.map_err(|_| {
+        self.source.server.change(&format!("ALTER SUBSCRIPTION {} ENABLE", record.name)).await?;
+        record.enter(Phase::Finished, None, &self.target).await?;
+        timeout(args.timeout, self.await_way_back(&record.name, "active")).await.map_err(|_| {
             Failure::new("the switch is complete, but PostgreSQL does not follow Flotilla yet: see its log")
         })??;
         report("PostgreSQL follows Flotilla; see `flotilla migrate back` and `flotilla migrate abort`");
@@ -166,8 +177,18 @@ impl Migration {
         if !self.has_record().await? {
             return Err(self.describe_leftovers().await?);
         }
+        let earlier = Record::phase(&self.target).await?;
         let (record, _lock) = self.take_over().await?;
-        record.reject_incomplete_switch()?;
+        // Without the triggers, the operator has chosen to go on with PostgreSQL, which `finish` would make read-only.
+        if self.source.server.has_triggers(&record.name).await? {
+            record.reject_incomplete_switch()?;
+        }
+        if earlier < Phase::Switched && record.phase == Phase::Finished {
+            return Err(Failure::new(
+                "`finish` has switched to Flotilla while this command waited, so nothing was removed\n\
+                 hint: run `flotilla migrate back` to return, or `abort` again to give up the way back",
+            ));
+        }
         self.clean_up(&record).await?;
         report(match record.phase {
             Phase::Finished => "PostgreSQL no longer follows Flotilla, and stays read-only",
@@ -218,8 +239,11 @@ impl Migration {
             let compare = async {
                 // Until the locks were taken, an owner could add objects whose functions the checksums would run.
                 let (_, doubtful) = within(args, "apply the last changes", try_join(apply(), check_schema())).await?;
-                let is_compared = |table: &&Table| !args.skip_checksums || doubtful.contains(&table.id);
-                self.compare(tables.iter().filter(is_compared).collect(), args).await
+                let is_doubtful = |table: &Table| doubtful.iter().any(|column| column.table() == Some(table.id));
+                let compared = tables.iter().filter(|table| !args.skip_checksums || is_doubtful(table));
+                let compared_in = self.compare(compared.collect(), args).await?;
+                within(args, "store the compared columns", self.accept_columns(&doubtful)).await?;
+                Ok(compared_in)
             };
             let compared_in = locks.hold_during(compare).await?;
             let seal = async {

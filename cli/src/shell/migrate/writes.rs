@@ -133,6 +133,11 @@ impl Server {
         Err(Failure::new("this PostgreSQL database has been migrated already, and rejects writes"))
     }
 
+    /// Returns whether the triggers of the migration `name` exist.
+    pub(super) async fn has_triggers(&self, name: &str) -> Result<bool> {
+        Ok(!self.run(&format!("SELECT WHERE to_regproc('flotilla_migration.{name}') IS NOT NULL")).await?.is_empty())
+    }
+
     /// Releases all [`Locks`], also those of a session whose client has gone while it was busy. Removes the triggers of
     /// the migration `name`, but not those of another.
     pub(super) async fn unlock(&self, name: &str) -> Result<()> {
