@@ -236,12 +236,8 @@ def interference(sites, _):
             truncation = in_background(source.query, "TRUNCATE small")
             sites.cluster.wait("TRUNCATE to wait", lambda: source.value("SELECT bool_or(NOT granted) FROM pg_locks"))
             follower = in_background(sites.workspace.attempt, *migrate())
-            aborting = in_background(sites.workspace.attempt, *migrate("abort"))
-            waiting = "SELECT count(*) = 2 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
-            sites.cluster.wait("both commands to wait", lambda: source.value(waiting))
         require(program.process.returncode == 0 and truncation.exception(), program.tail())
         require("the migration is finished" in follower.result()[1], follower.result()[1])
-        require("nothing was removed" in aborting.result()[1], aborting.result()[1])
         number = target.value("INSERT INTO big (v) VALUES ('new') RETURNING id")
     require(stale.process.returncode != 0, stale.tail())
     require(target.value("SELECT nextval('big_id_seq')") > number, "a stale process has reset a sequence")
@@ -315,8 +311,20 @@ def late_changes(sites, _):
     end = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name ~ 'migrate'"
     change_during_switch(sites, source, migrate, f"{end}; DROP SCHEMA flotilla_migration CASCADE", True)
     expect_failure(sites, migrate("finish"), "was made writable")
-    sites.workspace.run(*migrate("abort"))
+    require("Flotilla still takes writes" in sites.workspace.run(*migrate("abort")), "`abort` has given no warning")
     source.query("INSERT INTO small VALUES (2, 5)")
+
+    source, target, migrate = small_migration(sites, "kept")
+    with source.connect() as session:
+        session.execute("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
+        with sites.workspace.server(*migrate("finish", "--way-back", target.url)) as program:
+            await_text(sites, program, "writes were stopped")
+            with sites.workspace.server(*migrate("abort")) as aborting:
+                await_text(sites, aborting, "waiting for another")
+                session.execute("COMMIT")
+                require(program.process.wait(300) == 0, program.tail())
+                require(aborting.process.wait(300) and "nothing was removed" in aborting.output(), aborting.tail())
+    sites.workspace.run(*migrate("back"))
 
 
 def late_surprises(sites, _):

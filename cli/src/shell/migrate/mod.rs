@@ -2,8 +2,8 @@
 //! (docs/guides/migrating-from-postgresql.md).
 //!
 //! ```text
-//!  check ─► Copying ─► Indexing ─► Following ─► Switched ─► Finished ─► Returned
-//!                                   finish ──┘                back ──┘
+//!  check ─► Copying ─► Indexing ─► Following ─► Switched ─► Reported ─► Finished ─► Returned
+//!                                   finish ──┘                            back ──┘
 //! ```
 //!
 //! The command is a client of both servers, so the cluster stores no foreign password. All its state is in the target

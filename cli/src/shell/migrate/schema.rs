@@ -40,6 +40,7 @@ pub(super) async fn columns(source: &Source) -> Result<Vec<Vec<String>>> {
 }
 
 /// A column whose values a conversion may have changed, which only a checksum can tell. See [`columns`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DoubtfulColumn {
     pub(super) name: String,
     id: String,
@@ -63,7 +64,7 @@ pub(super) struct Schema {
 
 impl Schema {
     /// Fails unless `source` has this schema, now or in the exported `snapshot`.
-    pub(super) async fn check(&self, source: &Source, snapshot: Option<&str>) -> Result<Vec<DoubtfulColumn>> {
+    pub(super) async fn check(&self, source: &Source, snapshot: Option<&str>) -> Result<BTreeSet<DoubtfulColumn>> {
         let (changes, doubtful) = self.compare(source, snapshot).await?;
         if changes.is_empty() {
             return Ok(doubtful);
@@ -81,13 +82,13 @@ impl Schema {
         &self,
         source: &Source,
         snapshot: Option<&str>,
-    ) -> Result<(Vec<String>, Vec<DoubtfulColumn>)> {
+    ) -> Result<(Vec<String>, BTreeSet<DoubtfulColumn>)> {
         let conditions = OBSTACLES.map(|(condition, _)| condition).join(", ");
         let holds = source.server.run(&format!("SELECT {conditions}")).await?.concat();
         let obstacles = holds.iter().zip(OBSTACLES).filter(|(holds, _)| *holds == "t");
         let mut changes = Vec::from_iter(obstacles.map(|(_, (_, problem))| problem.to_owned()));
         changes.extend(self.differences(source, snapshot).await?);
-        let mut doubtful = Vec::new();
+        let mut doubtful = BTreeSet::new();
         for now in columns(source).await? {
             let (Some([_, old_id, old_version, old_file, _]), [name, id, version, file, table_version]) =
                 (self.columns.get(&now[0]).map(Vec::as_slice), &now[..])
@@ -101,7 +102,7 @@ impl Schema {
                 changes.push(format!("the column {name} was replaced or rewritten"));
             } else if may_be_converted {
                 let [name, id, version, file] = [name, id, version, file].map(String::clone);
-                doubtful.push(DoubtfulColumn { name, id, version, file });
+                doubtful.insert(DoubtfulColumn { name, id, version, file });
             }
         }
         Ok((changes, doubtful))
@@ -151,12 +152,17 @@ impl Migration {
     }
 
     /// Records that the checksums of `columns` were equal, so that only a later conversion makes them doubtful again.
-    pub(super) async fn accept_columns(&self, columns: &[DoubtfulColumn]) -> Result<()> {
-        for DoubtfulColumn { id, version, file, .. } in columns {
-            let [id, version, file] = [id, version, file].map(|value| literal(value));
-            let update = format!("UPDATE flotilla_migration.columns SET version = {version}, file = {file}");
-            self.target.change(&format!("{update} WHERE id = {id}")).await?;
+    pub(super) async fn accept_columns(&self, columns: &BTreeSet<DoubtfulColumn>) -> Result<()> {
+        if columns.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let row =
+            |it: &DoubtfulColumn| format!("({}, {}, {})", literal(&it.id), literal(&it.version), literal(&it.file));
+        let update = format!(
+            "UPDATE flotilla_migration.columns c SET version = v.version, file = v.file \
+             FROM (VALUES {}) v (id, version, file) WHERE c.id = v.id",
+            Vec::from_iter(columns.iter().map(row)).join(", ")
+        );
+        self.target.change(&update).await
     }
 }

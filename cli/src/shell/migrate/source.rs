@@ -182,6 +182,8 @@ impl Source {
         let is_transient = ["connection to server", "terminating connection", "closed the connection"];
         Err(if is_transient.iter().any(|words| message.contains(words)) {
             Failure::Transient(message)
+        } else if message.contains("permission denied") {
+            Failure::new(format!("{message}\nhint: drop that object, or grant the user in --from access to it"))
         } else {
             Failure::new(message)
         })

@@ -23,6 +23,8 @@ pub(super) enum Phase {
     Switching,
     /// Applications may write to Flotilla.
     Switched,
+    /// The source is read-only by default, and the changes that it had during the switch have been reported.
+    Reported,
     /// `finish` has done all its steps, and has started the way back. Without one, the record is removed instead.
     Finished,
     /// `back` may have made Flotilla read-only.
@@ -32,12 +34,13 @@ pub(super) enum Phase {
 }
 
 impl Phase {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Copying,
         Self::Indexing,
         Self::Following,
         Self::Switching,
         Self::Switched,
+        Self::Reported,
         Self::Finished,
         Self::Returning,
         Self::Returned,
@@ -109,7 +112,7 @@ impl Record {
     /// Fails if `finish` has switched, but has not done its last step.
     pub(super) fn reject_incomplete_switch(&self) -> Result<()> {
         let problem = "the migration has switched to Flotilla, but is incomplete: run `flotilla migrate finish` again";
-        if self.phase == Phase::Switched { Err(Failure::new(problem)) } else { Ok(()) }
+        if matches!(self.phase, Phase::Switched | Phase::Reported) { Err(Failure::new(problem)) } else { Ok(()) }
     }
 
     /// Returns the record with another position.

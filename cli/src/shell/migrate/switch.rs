@@ -99,16 +99,16 @@ impl Migration {
             self.conclude(&mut record, &mut lock, prepared, Phase::Switched, args).await?;
         } else if record.phase == Phase::Returned {
             return Err(Failure::new("the database has moved back to PostgreSQL: run `flotilla migrate back` again"));
-        } else if record.phase == Phase::Switched && !self.source.server.has_triggers(&record.name).await? {
+        } else if record.phase < Phase::Finished && !self.source.server.has_triggers(&record.name).await? {
             return Err(Failure::new("PostgreSQL was made writable after the switch: run `flotilla migrate abort`"));
         }
         let complete = async {
-            let is_unchanged = record.phase == Phase::Finished || self.close_source(&record, sequences).await?;
+            let is_unchanged = record.phase > Phase::Switched || self.close_source(&mut record, sequences).await?;
             self.complete_switch(&mut record, args).await.map(|()| is_unchanged)
         };
         match interruptible(complete).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err(Failure::new("the switch is complete, but Flotilla lacks the changes listed above")),
+            Ok(false) => Err(Failure::new("the switch is complete, but Flotilla may lack the changes listed above")),
             Err(failure @ Failure::TakenOver) => Err(failure),
             Err(failure) => {
                 if let Err(advice) = record.reject_incomplete_switch() {
@@ -119,10 +119,10 @@ impl Migration {
         }
     }
 
-    /// Makes the source read-only by default, reports what has changed in it until then, and drops its slot. No lock
-    /// prevents the creation of a table, and an owner can disable a trigger. Returns whether nothing was reported.
-    async fn close_source(&self, record: &Record, sequences: Option<Locks>) -> Result<bool> {
-        let (source, name) = (&self.source.server, &record.name);
+    /// Makes the source read-only by default, and reports what has changed in it until then. No lock prevents the
+    /// creation of a table, and an owner can disable a trigger. Returns whether nothing was reported.
+    async fn close_source(&self, record: &mut Record, sequences: Option<Locks>) -> Result<bool> {
+        let source = &self.source.server;
         source.set_default(true).await?;
         // The locks may have been lost before the sessions were ended, by this process or by an earlier one.
         let was_locked = match sequences {
@@ -133,10 +133,6 @@ impl Migration {
             source.copy_sequences_to(&self.target, true).await?;
         }
         report("applications can now write to Flotilla; PostgreSQL is read-only");
-        // An earlier process has then reported the changes, and may have started the way back.
-        if source.run(&format!("SELECT FROM pg_publication WHERE pubname = '{name}'")).await?.is_empty() {
-            return Ok(true);
-        }
         let schema = self.original_schema().await?;
         let (mut changes, doubtful) = persist(async || schema.compare(&self.source, None).await).await?;
         changes.extend(doubtful.iter().map(|column| format!("the column {} may have been rewritten", column.name)));
@@ -145,11 +141,12 @@ impl Migration {
             report("PostgreSQL has changed during the switch: repeat these changes in Flotilla, and copy their rows");
             changes.iter().flat_map(|change| change.lines()).for_each(report);
         }
-        self.remove_from_source(name).await.map(|()| changes.is_empty())
+        record.enter(Phase::Reported, None, &self.target).await.map(|()| changes.is_empty())
     }
 
-    /// Starts the way back if there is one, and otherwise removes the record.
+    /// Removes what the switch no longer needs, and starts the way back if there is one.
     async fn complete_switch(&self, record: &mut Record, args: SwitchArgs) -> Result<()> {
+        self.remove_from_source(&record.name).await?;
         if !self.has_subscription(&record.name).await? {
             return self.target.run(state::DROP).await.map(drop);
         }
@@ -183,7 +180,7 @@ impl Migration {
         if self.source.server.has_triggers(&record.name).await? {
             record.reject_incomplete_switch()?;
         }
-        if earlier < Phase::Switched && record.phase == Phase::Finished {
+        if earlier < Phase::Finished && record.phase == Phase::Finished {
             return Err(Failure::new(
                 "`finish` has switched to Flotilla while this command waited, so nothing was removed\n\
                  hint: run `flotilla migrate back` to return, or `abort` again to give up the way back",
@@ -191,6 +188,9 @@ impl Migration {
         }
         self.clean_up(&record).await?;
         report(match record.phase {
+            Phase::Switched | Phase::Reported => {
+                "the migration is removed; Flotilla still takes writes, and may have some that PostgreSQL lacks"
+            }
             Phase::Finished => "PostgreSQL no longer follows Flotilla, and stays read-only",
             Phase::Returned => "the migration is removed",
             _ => "the migration is removed; to start another, first drop the database in Flotilla",
@@ -243,15 +243,17 @@ impl Migration {
                 let compared = tables.iter().filter(|table| !args.skip_checksums || is_doubtful(table));
                 let compared_in = self.compare(compared.collect(), args).await?;
                 within(args, "store the compared columns", self.accept_columns(&doubtful)).await?;
-                Ok(compared_in)
+                Ok((compared_in, doubtful))
             };
-            let compared_in = locks.hold_during(compare).await?;
+            let (compared_in, doubtful) = locks.hold_during(compare).await?;
             let seal = async {
                 // If this process leaves during the first request, the server must not commit it.
                 locks.session.query(&create_triggers(&name, &tables)).await?;
                 locks.session.query("COMMIT").await?;
                 source.copy_sequences_to(&self.target, false).await?;
-                check_schema().await?;
+                if let Some(column) = check_schema().await?.difference(&doubtful).next() {
+                    return Err(Failure::new(format!("the column {} was rewritten after its checksum", column.name)));
+                }
                 if apply().await? { Err(Failure::new("PostgreSQL has taken a write after the marker")) } else { Ok(()) }
             };
             // The slot begins after the last change that came from PostgreSQL, so that none of those returns.

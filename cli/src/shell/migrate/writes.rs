@@ -135,7 +135,7 @@ impl Server {
 
     /// Returns whether the triggers of the migration `name` exist.
     pub(super) async fn has_triggers(&self, name: &str) -> Result<bool> {
-        Ok(!self.run(&format!("SELECT WHERE to_regproc('flotilla_migration.{name}') IS NOT NULL")).await?.is_empty())
+        Ok(!self.run(&format!("SELECT FROM pg_proc WHERE proname = '{name}'")).await?.is_empty())
     }
 
     /// Releases all [`Locks`], also those of a session whose client has gone while it was busy. Removes the triggers of
