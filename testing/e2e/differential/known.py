@@ -106,6 +106,15 @@ def cube_root(difference, _):
     return rounded(difference.expected) == rounded(difference.actual)
 
 
+def cube_root_as_operand(difference, run):
+    """The last digit of a cube root differs, and so does a value that is computed from it, such as a timestamp."""
+    equivalent = statement = str(difference.statement)
+    for root in (it for it in difference.statement.descendants() if re.match(r'"cbrt"\(|\( \|\|/', str(it))):
+        if (verdict := run(select(root))).kind == "same" and verdict.actual.rows[0][0]:
+            equivalent = equivalent.replace(str(root), f"'{verdict.actual.rows[0][0]}'::float8")
+    return difference.kind == "OTHER ROWS" and equivalent != statement and confirms(difference, run, equivalent)
+
+
 def cast_to_name(difference, run):
     """A string that is cast to `name` gets the collation "C". Indexes of 0.1 depend on that."""
     equivalent, casts = re.subn(r" AS name\)", ' AS name) COLLATE "C"', str(difference.statement))
@@ -150,6 +159,7 @@ CHECKS = [
     invalid_datetime,
     invalid_number,
     cube_root,
+    cube_root_as_operand,
     cast_to_name,
     power_of_two,
     mean_time,

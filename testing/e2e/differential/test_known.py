@@ -31,6 +31,8 @@ ANSWERS = {
     "SELECT CAST('2020-02-30 1:00' AS timestamptz) LIMIT 20": Outcome("22008"),
     "SELECT CAST('2020-02-20 1:00' AS timestamptz) LIMIT 20": row("2020-02-20 01:00:00+00"),
     """SELECT "upper"(CAST('aé'::text AS name) COLLATE "C") LIMIT 20""": row("Aé"),
+    "SELECT ( ||/ 1.5) LIMIT 20": row("1.1447142425533319"),
+    """SELECT "to_timestamp"('1.1447142425533319'::float8) LIMIT 20""": row("05.53332"),
     "SELECT sum(column1) / count(column1) FROM v": row("5e+307"),
     """SELECT "to_date"('SatSat', 'DY"xxx"') LIMIT 20""": row("0001-01-01 BC"),
 }
@@ -83,6 +85,11 @@ EXAMPLES = {
         lambda root: (select(node("text", "cbrt(2)::text")), row("1.2599210498948734"), row(root)),
         "1.2599210498948732",
         ["1.2599219498948734"],
+    ),
+    "cube_root_as_operand": (
+        lambda fraction: (function("to_timestamp", node("float8", "( ||/ 1.5)")), row("05.533316"), row(fraction)),
+        "05.53332",
+        ["05.53333"],
     ),
     "cast_to_name": (
         lambda text: (function("upper", "CAST('aé'::text AS name)"), row("AÉ"), row(text)),
