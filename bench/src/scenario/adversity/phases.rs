@@ -167,6 +167,19 @@ impl<'a> TestCluster<'a> {
         self.wait_for_metric("the node with hung flushes is out of service", node, OUT_OF_SERVICE, 1.0).await?;
         self.wait_for_failover(node).await?;
         self.stall.unblock(pid).await?;
+        // A later fault would have no effect on a node that leads only the unused ranges.
+        let tail = KeySpan { start: keys::user(b"\xff"), end: keys::user(b"\xff3") };
+        let is_merged = || async {
+            let ranges = client.ranges(&tail, 0).await.unwrap_or_default();
+            if let [first, _, ..] = ranges.as_slice()
+                && let Some(descriptor) = &first.descriptor
+            {
+                // A merge that fails is repeated.
+                let _ = client.merge(descriptor.range_id).await;
+            }
+            ranges.len() == 1
+        };
+        self.servers.wait_until("the unused ranges are merged into the workload's last", is_merged).await?;
         Ok(format!("dc-{} went out of service with a hung flush; its leaders fell from {leaders} to 0", node + 1))
     }
 
