@@ -20,7 +20,7 @@ use crate::{AttemptProgress, KvError, Router, SendError, trace};
 /// Work leaves its admission queue when this much time is left until its deadline, or half of its time if that is less.
 /// If it began later, it would probably use the store without finishing.
 pub const ADMISSION_MARGIN: Duration = Duration::from_secs(1);
-/// How often waiting work checks whether its range has moved to another store.
+/// How often waiting work checks whether its range has moved to another store, or is out of reach.
 const REROUTE_INTERVAL: Duration = Duration::from_millis(250);
 /// A probe must not wait in its range, for example for an election.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1);
@@ -40,7 +40,8 @@ impl Router {
     /// request has ended. For an interactive transaction, use [`Txn::admit`](crate::Txn::admit).
     ///
     /// # Errors
-    /// Returns `Overloaded` if too little time would be left until `deadline`.
+    /// Returns `Overloaded` if too little time would be left until `deadline`. With [`Self::failing_when_cut_off`],
+    /// returns `Unavailable` if this node loses the quorum of the key's range during the wait.
     pub async fn admit(&self, key: &Key, access: FirstAccess, deadline: Duration) -> Result<Permit, KvError> {
         Ok(self.admit_and_report(key, access, deadline).await?.0)
     }
@@ -95,6 +96,11 @@ impl Router {
             current.is_multi_store |= queue.is_multi_store;
             match permit {
                 Some(Ok(permit)) if current == queue => break Ok(permit),
+                // A store that has just become unreachable looked slow, so its queue would drain at the lowest limit.
+                _ if let Some(range) = self.range_without_quorum(key, access) => {
+                    let message = "this node cannot reach a quorum of its replicas".to_owned();
+                    break Err(KvError::Unavailable { range: Some(range), message });
+                }
                 _ if now >= give_up_at => {
                     let queue = format!("the admission queue of {}", queue.store).into();
                     break Err(KvError::Overloaded { queue, retry_after: RETRY_AFTER });
@@ -111,6 +117,12 @@ impl Router {
         trace::times::record_pause(began, began + waited, |times| &mut times.admission);
         metrics::histogram!("flotilla_admission_wait_seconds").record(waited.as_secs_f64());
         admitted
+    }
+
+    /// Returns the range of `key` if `access` would fail there at once. A historical read needs no quorum.
+    fn range_without_quorum(&self, key: &Key, access: FirstAccess) -> Option<RangeId> {
+        let descriptor = self.shared.cache.owner(key)?;
+        (!matches!(access, FirstAccess::Read(Some(_))) && self.has_lost_quorum(&descriptor)).then_some(descriptor.range)
     }
 
     fn select_queue(&self, key: &Key, access: FirstAccess, current: Option<StoreId>, now: Duration) -> (QueueId, Flow) {

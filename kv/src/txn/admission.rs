@@ -27,8 +27,8 @@ impl Txn {
     /// the wait adds no conflicts. The caller must check its guards, as after any step.
     ///
     /// # Errors
-    /// Returns `Overloaded` if too little time would be left until `deadline`, or after a short wait at low priority.
-    /// That fails the transaction.
+    /// Those of [`Router::admit`](crate::Router::admit), and `Overloaded` after a short wait at low priority. They fail
+    /// the transaction.
     pub async fn admit(&mut self, key: &Key, locks: bool, deadline: Duration) -> Result<bool, KvError> {
         if !self.needs_admission() {
             return Ok(false);

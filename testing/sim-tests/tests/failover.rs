@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::TxnOptions;
+use flotilla_kv::{FirstAccess, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
 use flotilla_types::{Key, Strength, Wait, Write, keys};
 
@@ -126,6 +126,29 @@ fn node_that_is_cut_off_sends_its_grpc_clients_elsewhere_in_time() {
     });
     let failed = failed.unwrap();
     assert!(failed.result.is_err() && (GAP_MIN..=TARGETS[0].1).contains(&(failed.at - began)), "{failed:?}");
+}
+
+#[test]
+fn node_that_is_cut_off_sends_the_grpc_clients_in_its_admission_queues_elsewhere_in_time() {
+    // Store 1 leads the range.
+    for node in [1, 2] {
+        let mut cluster = active(0, TARGETS[0].0);
+        // In the simulator, a lost message ends a store's liveness at once. A real node takes as long as after a pause.
+        (1..=4).filter(|other| *other != node).for_each(|other| Fault::Pause.inject(&mut cluster, other));
+        let began = cluster.now();
+        let start = |_| {
+            cluster.start(node, TIMEOUT, |router, deadline| async move {
+                let router = router.failing_when_cut_off();
+                let _permit = router.admit(&key(), FirstAccess::Write, deadline).await?;
+                router.write(router.request_id()?, Write::Put { key: key(), value: Bytes::new() }, deadline).await
+            })
+        };
+        for write in Vec::from_iter((0..300).map(start)) {
+            let failed = cluster.wait(&write.unwrap(), TIMEOUT).unwrap();
+            let is_in_time = (GAP_MIN..=TARGETS[0].1 + MS * 100).contains(&(failed.at - began));
+            assert!(failed.result.is_err() && is_in_time, "through {node}, after {:?}: {failed:?}", failed.at - began);
+        }
+    }
 }
 
 #[test]
