@@ -267,11 +267,11 @@ def interference(sites, _):
     sites.workspace.run(*migrate("abort"))
 
 
-def change_during_switch(sites, source, migrate, change, is_killed):
+def change_during_switch(sites, source, migrate, change, is_killed, *options):
     """Runs `change` after the switch, and before PostgreSQL is read-only. Returns the process of `finish`."""
     with source.connect() as session:
         session.execute("BEGIN; LOCK pg_db_role_setting IN SHARE MODE")
-        with sites.workspace.server(*migrate("finish")) as program:
+        with sites.workspace.server(*migrate("finish", *options)) as program:
             await_text(sites, program, "writes were stopped")
             if is_killed:
                 program.process.kill()
@@ -284,6 +284,7 @@ def late_changes(sites, _):
     """The source changes after the switch, and before it is read-only."""
     tables = "CREATE TABLE first AS SELECT 1; CREATE TABLE second AS SELECT 2"
     load = "ALTER TABLE small DISABLE TRIGGER ALL; INSERT INTO small VALUES (2); ALTER TABLE small ENABLE TRIGGER ALL"
+    unpublish = "DO $$BEGIN EXECUTE (SELECT 'DROP PUBLICATION ' || pubname FROM pg_publication); END$$"
     changes = [
         (tables, False, ["TABLE public.first (\n", "TABLE public.second"]),
         (tables, True, ["TABLE public.first", "TABLE public.second"]),
@@ -291,6 +292,7 @@ def late_changes(sites, _):
         ("DROP TABLE small; CREATE TABLE small (id int PRIMARY KEY, v int)", False, ["small.id was replaced"]),
         ("ALTER TABLE big ALTER added TYPE int USING added + 1", False, ["big.added may have been rewritten"]),
         (load, True, ["the table public.small was written"]),
+        (f"{unpublish}; {load}", True, ["any table may have been written"]),
     ]
     for number, (change, is_killed, texts) in enumerate(changes):
         source, _, migrate = small_migration(sites, f"late_{number}")
@@ -305,6 +307,20 @@ def late_changes(sites, _):
         is_reported = all(text in program.output() for text in texts)
         require(program.process.returncode and is_reported, f"a change is lost: {program.tail()}")
         require("big was written" not in program.output(), f"an applied change is reported: {program.tail()}")
+
+    source, target, migrate = small_migration(sites, "repeated")
+    program = change_during_switch(sites, source, migrate, load, False, "--way-back", target.url)
+    hint = re.search("delete them there, after (.*)", program.output())
+    require(hint, program.tail())
+    source.query(*hint[1].split(";"), "DELETE FROM small WHERE id = 2")
+    target.query("INSERT INTO small VALUES (2)")
+    sites.workspace.run(*migrate("back"))
+
+    source, _, migrate = small_migration(sites, "unlocked")
+    with paused_at(sites, migrate("finish"), "comparing checksums") as program:
+        source.query("SELECT pg_terminate_backend(pid, 5000) FROM pg_locks WHERE locktype = 'advisory'")
+    require("run `flotilla migrate finish` again" in program.output(), program.tail())
+    sites.workspace.run(*migrate("finish"))
 
     source, _, migrate = small_migration(sites, "reopened")
     # PostgreSQL would otherwise complete the request that makes it read-only.

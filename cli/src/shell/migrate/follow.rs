@@ -53,6 +53,9 @@ impl Migration {
         if !self.claim_slot(record, &mut source).await? {
             return Ok(vec![format!("any table may have been written: the slot {name} was dropped, advanced or lost")]);
         }
+        if source.query(&format!("SELECT 1 FROM pg_publication WHERE pubname = '{name}'")).await?.is_empty() {
+            return Ok(vec![format!("any table may have been written: the publication {name} was dropped")]);
+        }
         // The last confirmation may not have arrived.
         source.query(&format!("SELECT pg_replication_slot_advance('{name}', '{lsn}')")).await?;
         // The first change of each table follows a `Relation` message, which begins with its id.

@@ -52,7 +52,7 @@ pub(super) enum Failure {
     /// The operator has to act.
     #[error("{0}")]
     Other(String),
-    #[error("another `flotilla migrate` has taken over")]
+    #[error("another `flotilla migrate` has taken over, or this one has lost its lock in PostgreSQL")]
     TakenOver,
     #[error("interrupted")]
     Interrupted,

@@ -109,7 +109,6 @@ impl Migration {
         match interruptible(complete).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(Failure::new("the switch is complete, but Flotilla may lack the changes listed above")),
-            Err(failure @ Failure::TakenOver) => Err(failure),
             Err(failure) => {
                 if let Err(advice) = record.reject_incomplete_switch() {
                     report(&format!("{advice}; until then, PostgreSQL may keep its log"));
@@ -140,6 +139,12 @@ impl Migration {
         if !changes.is_empty() {
             report("PostgreSQL has changed during the switch: repeat these changes in Flotilla, and copy their rows");
             changes.iter().flat_map(|change| change.lines()).for_each(report);
+            if self.has_subscription(&record.name).await? {
+                report(
+                    "hint: PostgreSQL will receive the rows that you insert into Flotilla, so first delete them there, \
+                     after SET default_transaction_read_only = off; SET session_replication_role = replica",
+                );
+            }
         }
         record.enter(Phase::Reported, None, &self.target).await.map(|()| changes.is_empty())
     }
