@@ -3,10 +3,11 @@
 //! Only the services that clients call use this. The cluster's own work, and every request of work that has been
 //! admitted, goes to the stores at once.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    CLOSED_TIMESTAMP_LAG, Command, Key, Origin, RangeDescriptor, RangeId, RangeRequest, Read, ReadAt, StoreId,
+    CLOSED_TIMESTAMP_LAG, Command, Key, KeySpan, Origin, RangeDescriptor, RangeId, RangeRequest, Read, ReadAt, StoreId,
     Timestamp, keys,
 };
 use futures::FutureExt;
@@ -44,6 +45,16 @@ impl Router {
     /// returns `Unavailable` if this node loses the quorum of the key's range during the wait.
     pub async fn admit(&self, key: &Key, access: FirstAccess, deadline: Duration) -> Result<Permit, KvError> {
         Ok(self.admit_and_report(key, access, deadline).await?.0)
+    }
+
+    /// Returns the key by which to admit a scan of `span`. A reverse scan may never reach the range of the span's start.
+    #[must_use]
+    pub fn first_key_of_scan(&self, span: &KeySpan, is_reverse: bool) -> Key {
+        if !is_reverse {
+            return span.start.clone();
+        }
+        let last = self.shared.cache.owner_below(&span.end);
+        last.map_or_else(|| span.end.clone(), |range| range.span.start.clone())
     }
 
     /// Like [`Self::admit`], and also returns whether the work has had to wait.
@@ -97,7 +108,9 @@ impl Router {
             match permit {
                 Some(Ok(permit)) if current == queue => break Ok(permit),
                 // A store that has just become unreachable looked slow, so its queue would drain at the lowest limit.
-                _ if let Some(range) = self.range_without_quorum(key, access) => {
+                _ if let Some(descriptor) = self.unreachable_range(key, access) => {
+                    let range = descriptor.range;
+                    self.find_again_in_background(descriptor);
                     let message = "this node cannot reach a quorum of its replicas".to_owned();
                     break Err(KvError::Unavailable { range: Some(range), message });
                 }
@@ -120,9 +133,9 @@ impl Router {
     }
 
     /// Returns the range of `key` if `access` would fail there at once. A historical read needs no quorum.
-    fn range_without_quorum(&self, key: &Key, access: FirstAccess) -> Option<RangeId> {
-        let descriptor = self.shared.cache.owner(key)?;
-        (!matches!(access, FirstAccess::Read(Some(_))) && self.has_lost_quorum(&descriptor)).then_some(descriptor.range)
+    fn unreachable_range(&self, key: &Key, access: FirstAccess) -> Option<Arc<RangeDescriptor>> {
+        let fails_early = self.fails_when_cut_off && !matches!(access, FirstAccess::Read(Some(_)));
+        self.shared.cache.owner(key).filter(|range| fails_early && self.cannot_reach(range))
     }
 
     fn select_queue(&self, key: &Key, access: FirstAccess, current: Option<StoreId>, now: Duration) -> (QueueId, Flow) {

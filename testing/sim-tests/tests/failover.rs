@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{FirstAccess, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
-use flotilla_types::{Key, Strength, Wait, Write, keys};
+use flotilla_types::{Key, KeySpan, Strength, Wait, Write, keys};
 
 const MS: Duration = Duration::from_millis(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,6 +149,18 @@ fn node_that_is_cut_off_sends_the_grpc_clients_in_its_admission_queues_elsewhere
             assert!(failed.result.is_err() && is_in_time, "through {node}, after {:?}: {failed:?}", failed.at - began);
         }
     }
+}
+
+#[test]
+fn reverse_scan_in_an_admission_queue_needs_only_the_range_below_its_end() {
+    let mut cluster = active(0, TARGETS[0].0);
+    let [start, boundary, end] = [b"a", b"m", b"z"].map(|body| keys::user(body));
+    assert!(cluster.split(&boundary) && cluster.split(&end));
+    for key in [&start, &boundary, &end] {
+        assert_eq!(cluster.put(4, key, "new", TIMEOUT).unwrap().result, Ok(()));
+    }
+    let (router, span) = (cluster.router(4).unwrap(), KeySpan::new(start.clone(), end).unwrap());
+    assert_eq!([false, true].map(|is_reverse| router.first_key_of_scan(&span, is_reverse)), [start, boundary]);
 }
 
 #[test]

@@ -57,8 +57,12 @@ impl Scan {
     async fn read_chunk(&mut self, mut next: ScanRequest, is_first: bool) -> Result<v1::ScanResponse, Status> {
         let admitted = self.unauthorized.authorize(&self.request).await?;
         // A scan that has begun does not wait again, and holds no permit while its client is slow.
-        let _permit =
-            if is_first { Some(admitted.admit(&next.span.start, FirstAccess::Read(next.at)).await?) } else { None };
+        let _permit = if is_first {
+            let first = admitted.router.first_key_of_scan(&next.span, next.reverse);
+            Some(admitted.admit(&first, FirstAccess::Read(next.at)).await?)
+        } else {
+            None
+        };
         let (clock, held) = (admitted.router.clock(), self.memory.bytes());
         let deadline = if is_first { admitted.deadline } else { clock.mono() + self.timeout };
         let bytes_max = self.memory.reserve_chunk(next.bytes_max, next.rows_max);

@@ -273,12 +273,11 @@ const fn step_name(step: Option<&Step>) -> &'static str {
     }
 }
 
-/// Returns the first key that a step names, if any, and whether the step writes or locks.
+/// Returns the first key that a step other than a scan names, if any, and whether the step writes or locks.
 fn first_access(step: &Step) -> Option<(&Bytes, bool)> {
     Some(match step {
         Step::Get(get) => (&get.key, get.lock().strength().is_some()),
         Step::GetMany(get) => (get.keys.first()?, get.lock().strength().is_some()),
-        Step::Scan(scan) => (&scan.start, false),
         Step::WriteMany(many) => (&many.writes.first()?.key, true),
         Step::Put(put) => (&put.key, true),
         Step::Delete(delete) => (&delete.key, true),
@@ -420,6 +419,7 @@ impl Session {
             Step::Scan(scan) => {
                 let span = admission.user_span(&scan.start, scan.end.as_ref())?;
                 let (reverse, rows_max) = (scan.reverse, scan.rows_max);
+                txn.admit(&admitted.router.first_key_of_scan(&span, reverse), false, deadline).await?;
                 let mut memory = admitted.memory.reservation();
                 let bytes_max = memory.reserve_chunk(admission.chunk_bytes(scan.chunk_bytes), rows_max);
                 let request = ScanRequest { span, reverse, rows_max, bytes_max, at: None };
