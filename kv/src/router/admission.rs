@@ -47,14 +47,16 @@ impl Router {
         Ok(self.admit_and_report(key, access, deadline).await?.0)
     }
 
-    /// Returns the key by which to admit a scan of `span`. A reverse scan may never reach the range of the span's start.
+    /// Returns the key by which to admit a scan of `span`. A reverse scan may never reach the span's first range.
     #[must_use]
     pub fn first_key_of_scan(&self, span: &KeySpan, is_reverse: bool) -> Key {
         if !is_reverse {
             return span.start.clone();
         }
-        let last = self.shared.cache.owner_below(&span.end);
-        last.map_or_else(|| span.end.clone(), |range| range.span.start.clone())
+        let (cache, end) = (&self.shared.cache, &span.end);
+        // If the last range is not cached, neither is that of the result, so the scan depends on no other range.
+        let start = cache.owner_below(end).map_or_else(|| cache.end_at_or_below(end), |last| last.span.start.clone());
+        start.max(span.start.clone())
     }
 
     /// Like [`Self::admit`], and also returns whether the work has had to wait.

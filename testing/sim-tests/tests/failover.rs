@@ -161,6 +161,8 @@ fn reverse_scan_in_an_admission_queue_needs_only_the_range_below_its_end() {
     }
     let (router, span) = (cluster.router(4).unwrap(), KeySpan::new(start.clone(), end).unwrap());
     assert_eq!([false, true].map(|is_reverse| router.first_key_of_scan(&span, is_reverse)), [start, boundary]);
+    let inner = KeySpan::new(keys::user(b"p"), keys::user(b"q")).unwrap();
+    assert_eq!(router.first_key_of_scan(&inner, true), inner.start);
 }
 
 #[test]
