@@ -309,10 +309,11 @@ def late_changes(sites, _):
         require("big was written" not in program.output(), f"an applied change is reported: {program.tail()}")
 
     source, target, migrate = small_migration(sites, "repeated")
-    program = change_during_switch(sites, source, migrate, load, False, "--way-back", target.url)
-    hint = re.search("delete them there, after (.*)", program.output())
+    restoring = load.replace("ENABLE TRIGGER ALL", "ENABLE ALWAYS TRIGGER flotilla_migration")
+    program = change_during_switch(sites, source, migrate, restoring, False, "--way-back", target.url)
+    hint = re.search("delete them there: (.*)", program.output())
     require(hint, program.tail())
-    source.query(*hint[1].split(";"), "DELETE FROM small WHERE id = 2")
+    source.query(*hint[1].replace("<table>", "small").replace("<rows>", "id = 2").split(";"))
     target.query("INSERT INTO small VALUES (2)")
     sites.workspace.run(*migrate("back"))
 

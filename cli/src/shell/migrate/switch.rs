@@ -141,8 +141,10 @@ impl Migration {
             changes.iter().flat_map(|change| change.lines()).for_each(report);
             if self.has_subscription(&record.name).await? {
                 report(
-                    "hint: PostgreSQL will receive the rows that you insert into Flotilla, so first delete them there, \
-                     after SET default_transaction_read_only = off; SET session_replication_role = replica",
+                    "hint: PostgreSQL will receive the rows that you insert into Flotilla, so first save the new rows, \
+                     and delete them there: SET default_transaction_read_only = off; \
+                     SET session_replication_role = replica; ALTER TABLE <table> DISABLE TRIGGER flotilla_migration; \
+                     DELETE FROM <table> WHERE <rows>; ALTER TABLE <table> ENABLE ALWAYS TRIGGER flotilla_migration",
                 );
             }
         }
