@@ -22,6 +22,8 @@ from load import add_options, run
 SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
 # Size of each disk image. The image is sparse, so only written blocks use space.
 DISK_BYTES = 16 << 30
+# This variable is set once the script runs in a mount namespace of its own.
+PRIVATE_MOUNTS = "POWER_HAS_PRIVATE_MOUNTS"
 
 
 def system(*command):
@@ -94,6 +96,9 @@ def main():
     if os.geteuid() != 0:
         print("failed: loop mounts require root; run this scenario with sudo", file=sys.stderr)
         return 1
+    # A container that starts meanwhile would inherit the mounts, and keep a file system that was shut down in use.
+    if not os.environ.get(PRIVATE_MOUNTS):
+        os.execvpe("unshare", ["unshare", "--mount", sys.executable, *sys.argv], os.environ | {PRIVATE_MOUNTS: "1"})
     parser = argparse.ArgumentParser(description=__doc__)
     add_options(parser)
     return run_script(parser, lambda arguments, stores: run(arguments, stores, PowerCutCluster), "power")
