@@ -128,7 +128,7 @@ class Results:
         for (family, kind), count in sorted(self.unknown.items()):
             print(f"DIFFERENCE in {count} statements of {family}: {kind}")
         figures = {**self.counts, "seconds": seconds, "known": self.known.total(), "differences": self.unknown.total()}
-        print("result", *(f"{key}={value}" for key, value in figures.items()), flush=True)
+        print(f"result seed={self.arguments.seed}", *(f"{key}={value}" for key, value in figures.items()), flush=True)
 
 
 def run_seeds(dsns, seeds, families, results):
