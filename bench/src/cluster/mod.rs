@@ -310,13 +310,18 @@ pub(crate) async fn fill(
     wait_until_settled(servers).await
 }
 
-/// Waits until all running nodes are live members of the cluster.
+/// Waits until all running nodes are live members of the cluster. Each is asked, because a node checks a policy against
+/// the members that it has heard of.
 pub(crate) async fn wait_until_joined(servers: &mut Servers) -> Result<(), BenchError> {
     let args = servers.args();
-    let client = Client::open(&args).await?;
-    let all_live =
-        || async { client.nodes().await.is_ok_and(|nodes| nodes.iter().filter(|n| n.live).count() == args.host.len()) };
-    Ok(servers.wait_until("all nodes are live members", all_live).await?)
+    for host in &args.host {
+        let all_live = || async {
+            let Ok(client) = Client::open_one(host, &args).await else { return false };
+            client.nodes().await.is_ok_and(|nodes| nodes.iter().filter(|n| n.live).count() == args.host.len())
+        };
+        servers.wait_until("all nodes are live members", all_live).await?;
+    }
+    Ok(())
 }
 
 /// Waits like [`wait_until_joined`], and until the nodes that have a SQL port accept connections on it.
