@@ -187,9 +187,11 @@ test: libraries
 test-quick: libraries
 	scripts/run-tests --quick
 
+# Adversity runs alone. Its starved node, which is not optimised either, would otherwise get almost no CPU time.
 test-scenarios: libraries
 	cargo test --workspace --no-run
-	cargo test --workspace --test versus -- --ignored
+	cargo test --workspace --test versus -- --ignored --skip adversity
+	cargo test --workspace --test versus -- --ignored adversity
 	@echo result failed=0
 
 # The workspace enables all features of the SDK, so the SDK is checked again as applications build it.
