@@ -4,7 +4,7 @@
 //! from it by more than 0.8 of the maximum offset that the rest are not a majority. It resumes when a majority is
 //! within half the maximum offset.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_types::StoreId;
@@ -19,16 +19,16 @@ pub(crate) struct ClockMonitor {
     /// Monotonic clock reading at the previous check.
     mono: Duration,
     suspended: bool,
-    /// Each peer's clock minus this store's clock, in milliseconds, as last measured. Cleared when this store's clock
+    /// Each sender's clock minus this store's clock, in milliseconds, as last measured. Cleared when this store's clock
     /// jumps.
     offsets: BTreeMap<StoreId, i64>,
-    /// Number of peer stores, excluding this store.
-    pub(crate) peers: usize,
+    /// The other stores that share a range with this one. Only their offsets count.
+    pub(crate) peers: BTreeSet<StoreId>,
 }
 
 impl ClockMonitor {
     pub(crate) const fn new(wall: Duration, mono: Duration) -> Self {
-        Self { wall, mono, suspended: false, offsets: BTreeMap::new(), peers: 0 }
+        Self { wall, mono, suspended: false, offsets: BTreeMap::new(), peers: BTreeSet::new() }
     }
 
     /// Records the measured offset of a peer's clock, which is positive if the peer is ahead.
@@ -46,11 +46,12 @@ impl ClockMonitor {
             self.offsets.clear();
         }
         let limit = |part: f64| i64::try_from(MAX_OFFSET.mul_f64(part).as_millis()).unwrap_or(i64::MAX);
-        let is_majority = |count: usize| (count + 1) * 2 > self.peers + 1;
-        let near = self.offsets.values().filter(|offset| offset.abs() < limit(0.5)).count();
-        let far = self.offsets.values().filter(|offset| offset.abs() > limit(0.8)).count();
+        let is_majority = |count: usize| (count + 1) * 2 > self.peers.len() + 1;
+        let offsets = || self.peers.iter().filter_map(|peer| self.offsets.get(peer));
+        let near = offsets().filter(|offset| offset.abs() < limit(0.5)).count();
+        let far = offsets().filter(|offset| offset.abs() > limit(0.8)).count();
         let suspended = match self.suspended {
-            false => jumped || (far > 0 && !is_majority(self.peers.saturating_sub(far))),
+            false => jumped || (far > 0 && !is_majority(self.peers.len() - far)),
             true => jumped || !is_majority(near),
         };
         (suspended != self.suspended).then(|| {

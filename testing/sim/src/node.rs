@@ -631,7 +631,7 @@ impl Host {
                 Effect::Notify(other) => self.send_to_shard(env, other, None),
                 Effect::Peers(stores) => {
                     if let Some(node) = &mut self.node {
-                        node.clock_monitor.peers = stores.len();
+                        node.clock_monitor.peers.clone_from(&stores);
                     }
                     peers = Some(stores);
                 }
