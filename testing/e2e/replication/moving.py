@@ -309,12 +309,22 @@ def late_changes(sites, _):
         require("big was written" not in program.output(), f"an applied change is reported: {program.tail()}")
 
     source, target, migrate = small_migration(sites, "repeated")
-    restoring = load.replace("ENABLE TRIGGER ALL", "ENABLE ALWAYS TRIGGER flotilla_migration")
-    program = change_during_switch(sites, source, migrate, restoring, False, "--way-back", target.url)
-    hint = re.search("delete them there: (.*)", program.output())
+    write, create = "DELETE FROM small; INSERT INTO small VALUES (1, 50), (4, 4)", "CREATE TABLE new AS SELECT 1 AS n"
+    change = f"ALTER TABLE small DISABLE TRIGGER ALL; {write}; {create}"
+    program = change_during_switch(sites, source, migrate, change, False, "--way-back", target.url)
+    hint = re.search("undo them there: (.*)", program.output())
     require(hint, program.tail())
-    source.query(*hint[1].replace("<table>", "small").replace("<rows>", "id = 2").split(";"))
-    target.query("INSERT INTO small VALUES (2)")
+    undo = "DELETE FROM small; INSERT INTO small VALUES (1, 5); DELETE FROM new"
+    source.query(hint[1].replace("<table>", "small").replace("<undo>", undo))
+    target.query(write, create)
+    _, output = sites.workspace.attempt(*migrate("back"))
+    hint = re.search("hint: run (.*) in Flotilla, and two commands in PostgreSQL: (.*)", output)
+    require(hint, output)
+    target.query(hint[1])
+    # A refresh cannot run in a transaction block.
+    source.query(*hint[2].split(";"))
+    is_followed = lambda: source.value("SELECT bool_and(srsubstate = 'r') FROM pg_subscription_rel")
+    sites.cluster.wait("PostgreSQL to copy the new table", is_followed)
     sites.workspace.run(*migrate("back"))
 
     source, _, migrate = small_migration(sites, "unlocked")

@@ -141,11 +141,12 @@ impl Migration {
             changes.iter().flat_map(|change| change.lines()).for_each(report);
             if self.has_subscription(&record.name).await? {
                 report(
-                    "hint: PostgreSQL will receive the rows that you insert into Flotilla, so first save the new rows, \
-                     and delete them there: SET default_transaction_read_only = off; \
-                     SET session_replication_role = replica; ALTER TABLE <table> DISABLE TRIGGER flotilla_migration; \
-                     DELETE FROM <table> WHERE <rows>; ALTER TABLE <table> ENABLE ALWAYS TRIGGER flotilla_migration",
+                    "hint: PostgreSQL will apply the writes that you repeat, so first save them, and undo them there: \
+                     BEGIN READ WRITE; SET LOCAL session_replication_role = replica; \
+                     ALTER TABLE <table> DISABLE TRIGGER flotilla_migration; <undo>; \
+                     ALTER TABLE <table> ENABLE ALWAYS TRIGGER flotilla_migration; COMMIT",
                 );
+                report("hint: Flotilla has the old rows; a new table has no such trigger, and must be left empty");
             }
         }
         record.enter(Phase::Reported, None, &self.target).await.map(|()| changes.is_empty())

@@ -35,8 +35,8 @@ impl Migration {
         all.difference(&followed).next().map_or(Ok(()), |table| {
             Err(Failure::new(format!(
                 "PostgreSQL does not follow the table {table}\n\
-                 hint: run ALTER PUBLICATION {name} ADD TABLE in Flotilla, and then \
-                 ALTER SUBSCRIPTION {name} REFRESH PUBLICATION in PostgreSQL"
+                 hint: run ALTER PUBLICATION {name} ADD TABLE {table} in Flotilla, and two commands in PostgreSQL: \
+                 SET default_transaction_read_only = off; ALTER SUBSCRIPTION {name} REFRESH PUBLICATION"
             )))
         })
     }
