@@ -430,8 +430,8 @@ impl LivenessLoop {
         }
     }
 
-    /// Returns heartbeats that only measure clock offsets. A store that shares no range requests no support, so it
-    /// would otherwise never detect that its clock is wrong (docs/design/leases.md, 1.4).
+    /// Returns heartbeats that only measure clock offsets. A store that shares no range may request no support, so
+    /// it would otherwise never detect that its clock is wrong (docs/design/leases.md, 1.4).
     fn clock_probes(&mut self) -> impl Iterator<Item = (StoreId, LivenessMessage)> {
         let peers: BTreeSet<_> = self.network.reachable().into_iter().take(CLOCK_PEERS).collect();
         self.watch.set_peers(&peers);

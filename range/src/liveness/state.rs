@@ -205,7 +205,10 @@ pub struct Liveness {
     pace: Pace,
     raftstore_progressed_at: Duration,
     next_seq: LogWriteSeq,
+    /// The stores from which this one requests support: those that share a range with it, or that last did. A store
+    /// without replicas still coordinates transactions, which would expire if it had no support.
     peers: BTreeSet<StoreId>,
+    is_alone: bool,
     giving: BTreeMap<StoreId, Giving>,
     receiving: BTreeMap<StoreId, Receiving>,
     /// Peers with unacknowledged Raft traffic, and the monotonic time since when it has been waiting.
@@ -269,6 +272,7 @@ impl Liveness {
             raftstore_progressed_at: now.mono,
             next_seq: LogWriteSeq(1),
             peers: BTreeSet::new(),
+            is_alone: true,
             giving,
             receiving: BTreeMap::new(),
             unacknowledged: BTreeMap::new(),
@@ -291,8 +295,8 @@ impl Liveness {
 
     /// Returns whether no other store shares a range with this one.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
-        self.peers.is_empty()
+    pub const fn is_alone(&self) -> bool {
+        self.is_alone
     }
 
     /// Returns the monotonic time of the next tick: when a bound, heartbeats or a health check are due, or support for
@@ -443,6 +447,10 @@ impl Liveness {
     }
 
     fn set_peers(&mut self, peers: BTreeSet<StoreId>) {
+        self.is_alone = peers.is_empty();
+        if self.is_alone {
+            return;
+        }
         for former in self.peers.difference(&peers) {
             self.receiving.entry(*former).and_modify(|receiving| receiving.is_left_to_expire = true);
         }

@@ -515,7 +515,8 @@ fn only_a_brief_loss_of_most_peers_lengthens_support() {
 #[test]
 fn support_that_expires_because_no_range_is_shared_is_no_loss() {
     let mut world = World::active();
-    world.step(id(1), LivenessEvent::Peers(BTreeSet::new()));
+    world.partitioned.insert((id(1), id(4)));
+    world.step(id(1), LivenessEvent::Peers([id(4)].into()));
     world.run(MS * 1500);
     assert_eq!(world.withdrawals(), 2);
     world.step(id(1), LivenessEvent::Peers([id(2), id(3)].into()));
@@ -543,6 +544,24 @@ fn gateway_has_failed_only_if_nobody_supports_it() {
     world.restart(id(1), 0);
     world.run(DEFAULT.bound_lead * 3);
     assert_eq!(failed_at(&world), Some(Timestamp::MAX), "the earlier process is gone for good");
+}
+
+#[test]
+fn gateway_does_not_fail_by_losing_its_last_replica() {
+    let gateway = GatewayId { store: 1, boot: 1 };
+    let has_failed = |world: &World| world.stores[&id(2)].liveness.view(Timestamp::ZERO).failed_at(gateway).is_some();
+    let mut world = World::active();
+    // Store 3 has not applied the removal yet.
+    world.step(id(2), LivenessEvent::Peers([id(3)].into()));
+    world.step(id(1), LivenessEvent::Peers(BTreeSet::new()));
+    for _ in 0..1000 {
+        world.run(MS * 10);
+        assert!(!has_failed(&world));
+    }
+    assert!(world.store(1).liveness.is_alone());
+    world.store(1).is_paused = true;
+    world.run(DEFAULT.bound_lead * 2);
+    assert!(has_failed(&world));
 }
 
 #[test]

@@ -38,8 +38,8 @@ pub trait Support {
         Some(given.until.since(now)).filter(|left| *left < EXPIRING)
     }
     /// Returns since when `gateway` counts as failed, or `Timestamp::MAX` if its store has restarted
-    /// (docs/design/leases.md, 2.13). A store that shares no range with any other also has no support, so a later sign
-    /// of life overrides the result.
+    /// (docs/design/leases.md, 2.13). A store that has shared no range since it started also has no support, so a later
+    /// sign of life overrides the result.
     fn failed_at(&self, _gateway: GatewayId) -> Option<Timestamp> {
         None
     }

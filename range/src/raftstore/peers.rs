@@ -1,4 +1,4 @@
-//! Tracks the stores that share a range with this one. Store liveness requests support from exactly these stores.
+//! Tracks the stores that share a range with this one. Store liveness requests support from these stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
