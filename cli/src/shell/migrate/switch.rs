@@ -146,7 +146,8 @@ impl Migration {
                      ALTER TABLE <table> DISABLE TRIGGER flotilla_migration; <undo>; \
                      ALTER TABLE <table> ENABLE ALWAYS TRIGGER flotilla_migration; COMMIT",
                 );
-                report("hint: Flotilla has the old rows; a new table has no such trigger, and must be left empty");
+                report("hint: do that before applications write to Flotilla, which then still has the old rows");
+                report("hint: a new table has no such trigger, and must be left empty");
             }
         }
         record.enter(Phase::Reported, None, &self.target).await.map(|()| changes.is_empty())

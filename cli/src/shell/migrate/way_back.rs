@@ -36,7 +36,8 @@ impl Migration {
             Err(Failure::new(format!(
                 "PostgreSQL does not follow the table {table}\n\
                  hint: run ALTER PUBLICATION {name} ADD TABLE {table} in Flotilla, and two commands in PostgreSQL: \
-                 SET default_transaction_read_only = off; ALTER SUBSCRIPTION {name} REFRESH PUBLICATION"
+                 SET default_transaction_read_only = off; ALTER SUBSCRIPTION {name} REFRESH PUBLICATION\n\
+                 hint: a table without a primary key needs REPLICA IDENTITY FULL for updates and deletions"
             )))
         })
     }
