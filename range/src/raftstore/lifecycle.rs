@@ -414,14 +414,12 @@ impl RaftStore {
         if let Err(reason) = self.snapshots.validate(ctx, &header, &self.replicas) {
             tracing::info!(%range, reason, "rejected a snapshot");
             if let Some(overlapping) = self.replicas.overlapping(&header.descriptor) {
-                self.snapshots.record_overlap(ctx, &header, overlapping, self.shard.registry());
                 self.look_up_now(ctx, overlapping, out);
             }
             return out.effects.push(Effect::Discard { files });
         }
         if let Err(overlapping) = self.shard.reserve(range, &header.descriptor.span) {
             tracing::info!(%range, %overlapping, "rejected a snapshot that overlaps a replica on another shard");
-            self.snapshots.record_overlap(ctx, &header, overlapping, self.shard.registry());
             let lookup = |span: KeySpan| Effect::LookupDescriptor { range: overlapping, key: span.start };
             out.effects.extend(self.registry().span_of(overlapping).map(lookup));
             return out.effects.push(Effect::Discard { files });
