@@ -159,7 +159,9 @@ fn snapshot_waits_until_another_shard_has_destroyed_the_replica_that_it_overlaps
     let (generation, sent) = (owner(&mut world, &user("z")).generation, world.snapshots);
     let target = ConfTarget { voters: (1..=4).map(StoreId).collect(), learners: Default::default() };
     world.call_of(CHILD, &Command::Admin(Admin::ChangeReplicas { generation, target })).unwrap();
-    world.run_until("a repeated snapshot", |world| world.snapshots >= sent + 2);
+    world.run_until("a snapshot", |world| world.snapshots > sent);
+    world.run_for(SECOND * 5);
+    assert_eq!(world.snapshots, sent + 1, "the blocked replica asks for no other");
     assert!(has_replica(&world, stale, USER) && !has_replica(&world, stale, CHILD));
     world.shard(stale, USER_SHARD).is_blocked = false;
     world.run_until("the snapshot", |world| has_replica(world, stale, CHILD));

@@ -413,6 +413,7 @@ impl RaftStore {
         let range = header.descriptor.range;
         if let Err(reason) = self.snapshots.validate(ctx, &header, &self.replicas) {
             tracing::info!(%range, reason, "rejected a snapshot");
+            self.snapshots.record_rejection(ctx, &header, self.shard.registry());
             if let Some(overlapping) = self.replicas.overlapping(&header.descriptor) {
                 self.look_up_now(ctx, overlapping, out);
             }
@@ -420,6 +421,7 @@ impl RaftStore {
         }
         if let Err(overlapping) = self.shard.reserve(range, &header.descriptor.span) {
             tracing::info!(%range, %overlapping, "rejected a snapshot that overlaps a replica on another shard");
+            self.snapshots.record_rejection(ctx, &header, self.shard.registry());
             let lookup = |span: KeySpan| Effect::LookupDescriptor { range: overlapping, key: span.start };
             out.effects.extend(self.registry().span_of(overlapping).map(lookup));
             return out.effects.push(Effect::Discard { files });

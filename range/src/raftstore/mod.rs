@@ -376,7 +376,13 @@ impl RaftStore {
         engine: &dyn Reader,
         out: &mut IterationOutput,
     ) {
+        // A blocked replica cannot help to commit, but its responses would keep a leader that has no quorum without it.
+        let is_blocked = |store: &mut Self, range, out: &mut IterationOutput| {
+            store.snapshots.check_blocked(ctx, range, store.shard.registry(), out)
+                && store.replicas.with_data(range).is_none()
+        };
         match message {
+            PeerMessage::Raft(envelope) if is_blocked(self, envelope.range, out) => {}
             PeerMessage::Raft(envelope) => {
                 self.ensure_replica(ctx, envelope.range, envelope.to, engine, out);
                 self.notify_if_removed(from, &envelope, out);
@@ -385,6 +391,9 @@ impl RaftStore {
             }
             PeerMessage::RaftHeartbeats(heartbeats) => {
                 for heartbeat in &heartbeats {
+                    if is_blocked(self, heartbeat.range, out) {
+                        continue;
+                    }
                     self.ensure_replica(ctx, heartbeat.range, heartbeat.to, engine, out);
                     self.handle_heartbeat(ctx, from, heartbeat);
                 }

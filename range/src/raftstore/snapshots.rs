@@ -3,10 +3,12 @@
 //! An incoming snapshot is validated against the local replicas, stepped into raft-rs, and ingested once the replica's
 //! term and vote are durable. `crate::snapshot` has the wire format and the state of individual transfers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId};
+use flotilla_types::{Key, KeySpan, LogIndex, RangeId, ReplicaId, StoreId};
 
+use super::shards::Registry;
 use super::table::ReplicaTable;
 use crate::event::{AppendSeq, Effect, ShardId};
 use crate::iteration::IterationOutput;
@@ -26,17 +28,67 @@ const ACCEPT_DELAY_AFTER_SPLIT: Duration = Duration::from_secs(5);
 /// A lagging store creates the child itself when it applies the split, and likewise the children of later splits. A
 /// snapshot would skip those later splits, and each of their children would then need a snapshot too.
 const SEND_DELAY_AFTER_SPLIT: Duration = Duration::from_secs(10);
+/// How often a blocked replica has the descriptor of its blocker looked up, which may turn out to be an orphan.
+const BLOCKER_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The local replica of another range that has made a range's snapshot be rejected.
+struct Blocker {
+    range: RangeId,
+    /// The start key of the blocked range. It never changes, so no snapshot fits while the blocker has that key.
+    key: Key,
+    next_lookup: Duration,
+}
+
+impl Blocker {
+    /// Returns the blocker's span, if that still contains the key.
+    fn span(&self, registry: &Registry) -> Option<KeySpan> {
+        registry.span_of(self.range).filter(|span| span.contains(&self.key))
+    }
+}
 
 /// The snapshots that a shard is sending and receiving.
 pub(super) struct Snapshots {
     outgoing: OutgoingSnapshots,
     incoming: IncomingSnapshots,
+    /// By the range that they block.
+    blockers: BTreeMap<RangeId, Blocker>,
 }
 
 impl Snapshots {
     /// Creates the state of one shard. `transfers` counts the outgoing transfers of the whole store.
     pub(super) fn new(store: StoreId, boot: u32, shard: ShardId, transfers: SharedCount) -> Self {
-        Self { outgoing: OutgoingSnapshots::new(store, boot, shard, transfers), incoming: IncomingSnapshots::default() }
+        let outgoing = OutgoingSnapshots::new(store, boot, shard, transfers);
+        Self { outgoing, incoming: IncomingSnapshots::default(), blockers: BTreeMap::new() }
+    }
+
+    /// Records the blocker of a range whose snapshot was rejected, if it has one.
+    pub(super) fn record_rejection(&mut self, ctx: &Ctx<'_>, header: &SnapshotHeader, all: &Registry) {
+        self.blockers.retain(|_, blocker| blocker.span(all).is_some());
+        let (blocked, key) = (header.descriptor.range, header.descriptor.span.start.clone());
+        if let Some(range) = all.range_with(&key).filter(|range| *range != blocked) {
+            self.blockers.insert(blocked, Blocker { range, key, next_lookup: ctx.mono + BLOCKER_LOOKUP_INTERVAL });
+        }
+    }
+
+    /// Returns whether another replica keeps that of `range` from accepting any snapshot. Also requests a lookup of
+    /// that replica's descriptor, if one is due.
+    pub(super) fn check_blocked(
+        &mut self,
+        ctx: &Ctx<'_>,
+        range: RangeId,
+        all: &Registry,
+        out: &mut IterationOutput,
+    ) -> bool {
+        let Some(blocker) = self.blockers.get_mut(&range) else { return false };
+        let Some(span) = blocker.span(all) else {
+            self.blockers.remove(&range);
+            return false;
+        };
+        if ctx.mono >= blocker.next_lookup {
+            blocker.next_lookup = ctx.mono + BLOCKER_LOOKUP_INTERVAL;
+            out.effects.push(Effect::LookupDescriptor { range: blocker.range, key: span.start });
+        }
+        true
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {

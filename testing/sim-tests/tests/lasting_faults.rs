@@ -185,6 +185,23 @@ fn a_leader_that_has_lost_its_quorum_releases_the_follower_that_it_still_reaches
     assert_all_serve(&mut cluster, "four voters");
 }
 
+/// Stores 2 and 4 miss the split, so they can vote for store 5, but not accept its snapshot.
+#[test]
+fn replicas_that_cannot_accept_a_snapshot_do_not_keep_a_leader_without_a_quorum() {
+    let mut cluster = two_ranges(5);
+    let grown = cluster.call(1, TIMEOUT, |router, deadline| async move {
+        router.change_replicas(&key("a"), voters(&[1, 2, 3, 4, 5]), deadline).await
+    });
+    grown.unwrap().result.unwrap();
+    cut(&mut cluster, &[(1, 2), (1, 4), (3, 5)]);
+    assert!(cluster.split(&key("f")));
+    // Store 5 learns of the split, so that it asks for a transfer of the right range.
+    assert_eq!(cluster.put(5, &key("g"), "first", TIMEOUT).unwrap().result, Ok(()));
+    assert!(cluster.transfer(&key("g"), 5));
+    assert_eq!(cluster.put(1, &key("g"), "later", TIMEOUT).unwrap().result, Ok(()));
+    assert_eq!(cluster.leader(&key("a")), Some(1), "another leader would have reached stores 2 and 4");
+}
+
 #[test]
 fn the_services_of_every_node_work_across_a_cut_link() {
     with_stack(|| {

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use flotilla_types::{KeySpan, RangeChanges, RangeId, ReplicaId, ReportCursor, Stall, StallCause, Timestamp};
+use flotilla_types::{Key, KeySpan, RangeChanges, RangeId, ReplicaId, ReportCursor, Stall, StallCause, Timestamp};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::handover::Arrival;
@@ -324,6 +324,13 @@ impl Registry {
     /// Returns the span of a range's data, as its owner has last published it.
     pub(crate) fn span_of(&self, range: RangeId) -> Option<KeySpan> {
         self.state.lock().claims.get(&range)?.data.clone()
+    }
+
+    /// Returns the range whose published data contains `key`. Takes time in proportion to the number of replicas.
+    pub(crate) fn range_with(&self, key: &Key) -> Option<RangeId> {
+        let state = self.state.lock();
+        let holder = state.claims.iter().find(|(_, claim)| claim.data.as_ref().is_some_and(|span| span.contains(key)));
+        holder.map(|(range, _)| *range)
     }
 
     /// Records the current state of the replicas of `shard` that have changed. `None` means that the replica is gone,
