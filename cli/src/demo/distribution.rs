@@ -1,13 +1,13 @@
 //! Counts replicas and leaders per datacenter. The figures come from the nodes, not from the placement driver.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use flotilla_client::{Client, messages};
 use flotilla_types::KeySpan;
 
 use super::children::{Children, DATACENTERS};
-use super::{DemoError, POLL_INTERVAL, STEP_TIMEOUT, failed};
+use super::{DemoError, POLL_INTERVAL, STEP_TIMEOUT, failed, print};
 
 /// For how long the driver must be idle to count as settled. It learns of an oversized range only with its next poll.
 const SETTLED_TIME: Duration = Duration::from_secs(3);
@@ -37,15 +37,21 @@ impl Distribution {
     }
 
     /// Waits until the placement driver sees all nodes and has nothing more to do, and reads the distribution then.
+    ///
+    /// On a busy machine, a node can count as slow for a minute or two, and gets no leaders meanwhile. This also waits
+    /// for such nodes, but for no longer than a step may take.
     pub(super) async fn when_settled(client: &Client, nodes: &mut Children) -> Result<Self, DemoError> {
         let (started, expected) = (Instant::now(), nodes.client_addresses().len() as u64);
-        let mut last_busy = started;
-        while started.elapsed() < STEP_TIMEOUT {
+        let (mut last_busy, mut announced) = (started, BTreeSet::new());
+        while started.elapsed() < STEP_TIMEOUT * 2 {
             nodes.check_all()?;
-            let is_idle = client.placement_status().await.is_ok_and(|status| {
-                status.settled && status.datacenters.iter().map(|row| row.nodes_live).sum::<u64>() == expected
-            });
-            if !is_idle {
+            let status = client.placement_status().await.unwrap_or_default();
+            let slow: Vec<_> = status.nodes.iter().filter(|node| node.state == "slow").collect();
+            for node in slow.iter().filter(|node| !node.problem.is_empty() && announced.insert(node.node_id)) {
+                print(format!("Node {} gets no leaders until it has recovered: {}", node.node_id, node.problem)).await;
+            }
+            let live: u64 = status.datacenters.iter().map(|row| row.nodes_live).sum();
+            if !status.settled || live != expected || (!slow.is_empty() && started.elapsed() < STEP_TIMEOUT) {
                 last_busy = Instant::now();
             } else if last_busy.elapsed() >= SETTLED_TIME {
                 return Self::read(client).await;
