@@ -42,8 +42,8 @@ impl Distribution {
     /// for such nodes, but for no longer than a step may take.
     pub(super) async fn when_settled(client: &Client, nodes: &mut Children) -> Result<Self, DemoError> {
         let (started, expected) = (Instant::now(), nodes.client_addresses().len() as u64);
-        let (mut last_busy, mut announced) = (started, BTreeSet::new());
-        while started.elapsed() < STEP_TIMEOUT * 2 {
+        let (mut last_busy, mut last_slow, mut announced) = (started, started, BTreeSet::new());
+        while last_slow.elapsed() < STEP_TIMEOUT {
             nodes.check_all()?;
             let status = client.placement_status().await.unwrap_or_default();
             let slow: Vec<_> = status.nodes.iter().filter(|node| node.state == "slow").collect();
@@ -51,7 +51,9 @@ impl Distribution {
                 print(format!("Node {} gets no leaders until it has recovered: {}", node.node_id, node.problem)).await;
             }
             let live: u64 = status.datacenters.iter().map(|row| row.nodes_live).sum();
-            if !status.settled || live != expected || (!slow.is_empty() && started.elapsed() < STEP_TIMEOUT) {
+            if !slow.is_empty() && started.elapsed() < STEP_TIMEOUT {
+                (last_busy, last_slow) = (Instant::now(), Instant::now());
+            } else if !status.settled || live != expected {
                 last_busy = Instant::now();
             } else if last_busy.elapsed() >= SETTLED_TIME {
                 return Self::read(client).await;

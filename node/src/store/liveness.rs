@@ -435,7 +435,9 @@ impl LivenessLoop {
     fn clock_probes(&mut self) -> impl Iterator<Item = (StoreId, LivenessMessage)> {
         let peers: BTreeSet<_> = self.network.reachable().into_iter().take(CLOCK_PEERS).collect();
         self.watch.set_peers(&peers);
-        peers.into_iter().map(|store| (store, LivenessMessage::Heartbeat(Heartbeat::default())))
+        // A real heartbeat measures the offset too, and a probe would erase the hints and the health that it reports.
+        let others = peers.into_iter().filter(|store| !self.liveness.requests_support_from(*store));
+        others.map(|store| (store, LivenessMessage::Heartbeat(Heartbeat::default())))
     }
 
     fn write(&self, seq: LogWriteSeq, ops: Vec<LogOp>) {

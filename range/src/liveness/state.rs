@@ -299,6 +299,12 @@ impl Liveness {
         self.is_alone
     }
 
+    /// Returns whether this store sends heartbeats to `store`.
+    #[must_use]
+    pub fn requests_support_from(&self, store: StoreId) -> bool {
+        self.peers.contains(&store)
+    }
+
     /// Returns the monotonic time of the next tick: when a bound, heartbeats or a health check are due, or support for
     /// a peer expires.
     #[must_use]
