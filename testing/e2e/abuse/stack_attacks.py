@@ -1,5 +1,7 @@
 """Statements that try to overflow a stack. The caller checks that every node is still running."""
 
+import contextlib
+
 from abuse_cluster import ATTACKER, error_of, expect_error
 from cluster import require
 
@@ -19,7 +21,10 @@ def expect_too_complex(cluster, statement):
 
 def chain_of_domains(cluster):
     """Each check first names the previous domain at its top, where the binder meets it without much recursion."""
-    with cluster.session(ATTACKER) as connection:
+    with cluster.session(ATTACKER) as connection, contextlib.ExitStack() as stack:
+        # Binding the chain takes over half of the user's SQL memory, so no statement could run beside an analysis.
+        cluster.cli("settings", "set", "sql.auto_analyze", "false")
+        stack.callback(cluster.cli, "settings", "reset", "sql.auto_analyze")
         connection.execute("CREATE DOMAIN chained0 AS int; CREATE TABLE chained AS SELECT 1 AS k")
         for number in range(500):
             cast = f"VALUE::chained{number}"
@@ -29,6 +34,7 @@ def chain_of_domains(cluster):
         require(error and error.sqlstate == TOO_COMPLEX, f"the chain ended with {error!r}")
         # A job evaluates the longest chain that is accepted. It then grows at its other end.
         connection.execute(f"CREATE INDEX CONCURRENTLY by_cast ON chained ((k::chained{number}))")
+        connection.execute("ANALYZE chained")
         # An index would prevent that, but a check does not.
         connection.execute(f"DROP INDEX by_cast; ALTER TABLE chained ADD CHECK (k::chained{number} > 0)")
         connection.execute(f"ALTER DOMAIN chained0 ADD CHECK ({nest('abs($)', 900, 'VALUE')} > 0)")

@@ -11,7 +11,7 @@ import grpc
 from flotilla.v1 import kv_pb2, kv_pb2_grpc, watch_pb2, watch_pb2_grpc
 
 from abuse_cluster import ATTACKER, MIB, REQUEST_TIMEOUT_SECONDS, error_of
-from cluster import in_background, require, wait_for
+from cluster import TimedOut, in_background, require, wait_for
 from flotilla_grpc import reason
 from memory_attacks import put_large_value, set_large_settings, transact_in_session
 from sql_cluster import value
@@ -48,6 +48,11 @@ def fill_etcd_caches(cluster, stack):
     for number in range(40):
         etcd.kv.Put(REQUEST_TIMEOUT_SECONDS, key=b"%b%d" % (prefix, number), value=bytes(MIB))
     wait_for("full etcd caches", lambda: reserved(cluster)["etcd_keyspaces"] > 40 * MIB, pause=0.5)
+    # A backup first exports the log after the checkpoint, with a single worker, which reserves nothing. At the rate of
+    # `hold_backup_workers`, each of these values would take a minute. The next checkpoint may have begun before them.
+    checkpoints = lambda: sum(node.metric("flotilla_etcd_checkpoints_total") for node in cluster.nodes)
+    needed = checkpoints() + 2
+    wait_for("a checkpoint after the large values", lambda: checkpoints() >= needed, pause=0.2)
 
 
 def prepare_ranges(cluster, stack, kv):
@@ -80,7 +85,10 @@ def hold_backup_workers(cluster, stack):
     stack.callback(cluster.cli, "settings", "reset", "backup.max_rate")
     job = json.loads(cluster.cli("backup", "create", cluster.stores / "total-backup", "--no-wait", "--json").stdout)
     stack.callback(cluster.cli, "jobs", "cancel", str(job["job"]))
-    wait_for("backup workers", lambda: reserved(cluster)["backup_workers"], pause=0.5)
+    try:
+        wait_for("backup workers", lambda: reserved(cluster)["backup_workers"], pause=0.5)
+    except TimedOut as error:
+        raise TimedOut(f"{error}: {reserved(cluster)}, {cluster.query('jobs', 'show', str(job['job']))}") from None
 
 
 def hold_large_rows(cluster, stack, count):
